@@ -23,14 +23,14 @@ if TYPE_CHECKING:
 
 @dataclass
 class Accumulated:
-    """Between two calls the sum is kept here and not in ``.grad``, so a ``zero_grad()`` in the loop cannot lose it.
+    """The gradient sum of an update's batches. It is kept out of ``.grad`` between calls, safe from ``zero_grad()``.
 
     Args:
-        count: the number of batches.
-        unit: the weight of the first. Batches are weighted relative to it, so equal ones are not scaled at all.
-        size: the weight of all, in units.
-        gradients: their weighted sum, by the id of the parameter.
-        trained: the ids of the parameters that any of them could train.
+        count: The number of batches.
+        unit: The first nonzero batch weight. Batches are weighted relative to it, so equal ones are not scaled at all.
+        size: The total weight of the batches, in multiples of ``unit``.
+        gradients: The weighted sum of the batches' gradients, by the id of the parameter.
+        trained: The ids of the parameters that required a gradient in any of the batches.
     """
 
     count: int = 0
@@ -40,14 +40,14 @@ class Accumulated:
     trained: set[int] = field(default_factory=set)
 
     def relative(self, weight: float | None) -> float:
-        """Return how much a batch of this weight counts, in units; None counts like the first."""
+        """Return a batch's weight in multiples of ``unit``. A weight of None counts as one unit."""
         if weight is None:
             return 1.0
         unit = self.unit or weight or 1.0  # the first batch that has any weight sets the unit
         return weight / unit
 
     def share(self, weight: float | None = 0.0) -> Share:
-        """Return how much all batches count, together with one more of this weight."""
+        """Return the total weight of the accumulated batches and one more batch of this ``weight``."""
         unit = self.unit or weight or 1.0
         return Share(self.size + self.relative(weight), unit)
 
@@ -76,7 +76,7 @@ class Accumulated:
             parameter.grad = None
 
     def state_dict(self, parameters: Sequence[nn.Parameter]) -> dict[str, Any]:
-        """Return the entries of the engine's state, in the form that all rules share."""
+        """Return the entries for the engine's state, in the form that all update rules share."""
         gradients = [self.gradients.get(id(parameter)) for parameter in parameters]
         total = [None if gradient is None else local(gradient) for gradient in gradients]
         return {
@@ -109,15 +109,16 @@ class BatchWeight:
     """Weighs a batch by its samples, its tokens, or the ``"weight"`` that its loss returns.
 
     Args:
-        context: of the batch.
-        chooser: knows what its loss may be a mean over.
-        ranks, sharding: the other ranks, under an exchange or under FSDP.
-        accumulated: the earlier batches of the update.
-        scale: the loss scale.
-        may_count_tokens: whether the ranks may be weighed by what their losses are means over, and not by samples.
+        context: The batch's context.
+        chooser: The chooser, which knows the counts, such as of tokens, that the batch's loss may divide by.
+        ranks, sharding: The connections to the other ranks under an exchange and under FSDP. Each may be None.
+        accumulated: The earlier batches of the update.
+        scale: The loss scale.
+        may_count_tokens: Whether the ranks may be weighted by the counts that their losses divide by, and not by
+            samples.
 
     Attributes:
-        value: the weight, which is final after the last forward; None if all batches count equally.
+        value: The batch's weight, which is final after the last forward, or None if all batches count equally.
     """
 
     def __init__(
@@ -137,7 +138,7 @@ class BatchWeight:
         self._sharding = sharding
         self._accumulated = accumulated
         self._scale = scale
-        self._is_under_ddp = bool(context.model.wrappers)  # which takes the plain mean over the ranks
+        self._is_under_ddp = bool(context.model.wrappers)  # DDP takes the unweighted mean over the ranks
 
         self._samples: int | None = None
         has_other_batches = context.accumulates or ranks is not None or sharding is not None
@@ -147,7 +148,7 @@ class BatchWeight:
         self.value: float | None = self._samples
 
     def gradient_request(self, on_spoiled: Callable[[BaseException], None]) -> GradientRequest:
-        """Return what the update wants of the batch's gradient."""
+        """Return the request that scales the batch's gradient by its weight and by the loss scale."""
         return GradientRequest(
             self._factor,
             estimate=self._scale * self._accumulated.relative(self._samples),
@@ -157,7 +158,7 @@ class BatchWeight:
         )
 
     def counting_request(self) -> GradientRequest:
-        """Return the same for one of several overlapping batches, which joins ``accumulated`` after its forward."""
+        """Return the request for an overlapping batch, which adds its weight to ``accumulated`` after its forward."""
 
         def factor(returned: float | None, targets: float | None) -> float:
             settled = self._factor(returned, targets)
@@ -167,7 +168,7 @@ class BatchWeight:
         return GradientRequest(factor, estimate=self._scale * self._accumulated.relative(self._samples))
 
     def _factor(self, returned: float | None, targets: float | None) -> float:
-        """Settle the weight, given the one that the loss has ``returned``, and return the gradient's factor."""
+        """Set the final weight, given any weight that the loss has ``returned``, and return the gradient's factor."""
         if returned is not None and self._is_under_ddp:
             warn(
                 "the loss returns 'weight', but under DistributedDataParallel all ranks and accumulated batches "

@@ -23,7 +23,7 @@ from wavelet.exchange import Share
 
 
 class BackwardCalls:
-    """``begin_update`` announces to the other ranks an update with so many batches."""
+    """Implements ``backward`` and ``backward_many``. ``begin_update(n)`` tells the ranks of an update of n batches."""
 
     def __init__(self, core: EngineCore, many: ManyBatches, begin_update: Callable[[int], None]) -> None:
         self._core = core
@@ -34,7 +34,7 @@ class BackwardCalls:
         self._follows_optimizer = False
 
     def backward(self, batch: Any, scale: float | Tensor, num_overlapping: int, *, sync: bool) -> Step:
-        """Run one batch, given how many of its update may overlap."""
+        """Add one batch's gradient to ``.grad``. ``num_overlapping`` batches of its update may overlap."""
         with self._core.call(), self._core.copying(batch), ExitStack() as stack:
             self._core.note_backward()
             has_gradients = self._has_gradients()
@@ -55,7 +55,7 @@ class BackwardCalls:
         return step
 
     def backward_many(self, batches: Sequence[Any], scales: Sequence[float | Tensor], *, sync: bool) -> list[Step]:
-        """Run several, of which only the last may synchronize the ranks."""
+        """Add several batches' gradients to ``.grad``. Only the last batch may synchronize the ranks."""
 
         def alone(index: int, num_overlapping: int) -> Step:
             is_last = index == len(batches) - 1
@@ -83,7 +83,7 @@ class BackwardCalls:
 
     @cached_property
     def _lost_gradients(self) -> LostGradients:
-        """It listens from the first backward until the engine is closed or collected."""
+        """The detector of lost gradients. It listens from the first backward until the engine is closed or freed."""
         lost = LostGradients()
         add_step_listener(lost.note_step)
         self._core.hooks.callback(weakref.finalize(self, remove_step_listener, lost.note_step))
@@ -101,9 +101,9 @@ class BackwardCalls:
         self._core.begin_exchange()
 
     def _request_for(self, scale: float | Tensor) -> GradientRequest:
-        """Return the request of `backward`. A scale on a GPU stays there, since reading it would be a wait."""
+        """Return the request that scales a gradient. A scale on a GPU stays there, since reading it would block."""
         scaler = self._core.options.grad_scaler
-        if scaler is not None:  # it must have scaled something before it can step
+        if scaler is not None:  # a GradScaler must have scaled something before it can step
             scale = scale * scaler.scale(torch.ones((), device=self._model.device))
         if isinstance(scale, Tensor) and not scale.is_cpu:
             return GradientRequest.constant(1.0, multiplier=scale.detach().reshape(()))

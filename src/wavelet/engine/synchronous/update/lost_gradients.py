@@ -22,9 +22,9 @@ from wavelet.devices import local
 from wavelet.devices.gradients import all_finite, has_nonzero
 
 MAX_LOST = 5
-"""So many in a row cause the warning. A loop may drop a few bad batches by clearing their gradients."""
+"""The number of lost gradients in a row that causes the warning. A loop may drop a few bad batches on purpose."""
 _MAX_BATCHES_PER_STEP = 1024
-"""More than loops accumulate. An optimizer that rests for longer is out of use, and no values are read for it."""
+"""The most batches for which values are read after a lost gradient. An optimizer that is idle for longer is unused."""
 
 
 @dataclass
@@ -45,21 +45,21 @@ class _History:
 
 
 class LostGradients:
-    """Follows the backwards of one engine and the steps of all optimizers, since the engine may know none."""
+    """Warns of lost gradients. It follows one engine's backwards and all optimizers, since the engine may know none."""
 
     def __init__(self) -> None:
         self._histories = WeakIdKeyDictionary()  # by the optimizer
-        self._batches_to_read = 0  # after a gradient was lost
-        self._updates_to_read = 0  # at the growing intervals
+        self._batches_to_read = 0  # batches left for which to read the values, after a gradient was lost
+        self._updates_to_read = 0  # updates left for which to read the values, at the growing intervals
         self._keeps_tensors = False
         self._has_warned = False
         # These describe the latest gradient.
         self._parameter_ids: set[int] = set()
         self._is_used = False
-        self._missed_by: dict[int, _History] = {}  # by the id of the optimizer
+        self._missed_by: dict[int, _History] = {}  # the optimizers that found the gradient cleared, by their ids
 
     def note_backward(self, parameters: Sequence[nn.Parameter], *, had_gradients: bool) -> None:
-        """Judge the previous gradient, and follow the one that ``.grad`` holds now."""
+        """Decide whether the previous gradient was lost, and start following the one that ``.grad`` holds now."""
         if self._has_warned:
             return
         if self._is_used or self._missed_by:  # or else the earlier gradients are being accumulated
@@ -116,7 +116,7 @@ class LostGradients:
             )
 
     def _excuse_useless_gradient(self, parameters: Sequence[nn.Parameter]) -> None:
-        """A gradient of zeros only looks cleared, and a loop is right to clear one that has overflowed."""
+        """Do not count a gradient as lost if it is all zeros anyway, or has overflowed and is rightly cleared."""
         suspects = [history for history in self._histories.values() if history.num_lost]
         if not suspects:
             self._batches_to_read = 0

@@ -1,4 +1,4 @@
-"""Clipping and the optimizer step: with a closure if need be, and fused where the user has left that to torch."""
+"""Gradient clipping and the optimizer step, which uses torch's fused kernel unless the user has chosen a kernel."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ from wavelet.engine.synchronous.attempts.shares import Shares
 from wavelet.engine.synchronous.model import Model
 
 FUSED = (torch.optim.Adam, torch.optim.AdamW)
-"""Subclasses may compute something else, and SGD's fused kernel fails if only some parameters have momentum yet."""
+"""The exact optimizer types whose steps are fused.
+
+Subclasses may compute something else, and SGD's fused kernel fails if only some parameters have momentum yet.
+"""
 _CLIP_EPSILON = 1e-6
 """What ``clip_grad_norm_`` adds to the norm before it divides by it."""
 
@@ -60,7 +63,7 @@ def _gathered(norm: Any) -> Any:
 
 
 def step(optimizer: Optimizer, *, fused: bool, closure: Callable[[], Any] | None = None) -> None:
-    """Step each optimizer. ``closure`` computes the gradient again, and goes to one that asks for it."""
+    """Step each optimizer. ``closure`` recomputes the gradient, and is passed to an optimizer that asks for it."""
     for member in members(optimizer):
         with fusing(member) if fused else nullcontext():
             step_with_optional_closure(member, closure)
@@ -68,7 +71,7 @@ def step(optimizer: Optimizer, *, fused: bool, closure: Callable[[], Any] | None
 
 @contextmanager
 def fusing(optimizer: Optimizer) -> Iterator[None]:
-    """Surround a step. The groups say ``fused`` only meanwhile, so what is saved loads into the plain loop."""
+    """Set ``fused`` in the eligible parameter groups only during a step, so that saved states suit the plain loop."""
     groups = [group for member in members(optimizer) for group in member.param_groups if is_fused(member, group)]
     for group in groups:
         group["fused"] = True
@@ -81,9 +84,10 @@ def fusing(optimizer: Optimizer) -> Iterator[None]:
 
 @contextmanager
 def counters_on_host(optimizer: Optimizer) -> Iterator[None]:
-    """Let what the optimizer saves, and the optimizer itself afterwards, have its step counters on the host.
+    """Move Adam's step counters to the CPU: in state dicts made inside this context, and in the optimizer at exit.
 
-    The fused kernel needs them on the GPU, where a plain loop that goes on would wait twice for each in every step.
+    The fused kernel needs the counters on the GPU. A plain loop that continued with them there would wait twice for
+    each counter in every step.
     """
 
     def move_saved_counters(_: Optimizer, saved: dict[str, Any]) -> None:
@@ -143,10 +147,10 @@ def is_fused(optimizer: Optimizer, group: dict[str, Any]) -> bool:
 
 
 class Closure:
-    """What an optimizer calls for the loss and the clipped gradient of one batch. ``evaluate`` fills ``.grad``.
+    """The closure for ``optimizer.step``. It calls ``evaluate`` to fill ``.grad``, clips, and returns the loss.
 
     Attributes:
-        first: the first evaluation, with its gradient norm.
+        first: The result of the first evaluation and its gradient norm, or None before the first call.
     """
 
     def __init__(

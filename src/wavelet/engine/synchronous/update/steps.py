@@ -1,4 +1,4 @@
-"""``engine.step``: adding up the batches of an update, and then making it."""
+"""``engine.step``: accumulates the gradients of an update's batches, and then updates the weights."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from wavelet.exchange import ExchangeError
 
 
 class StepCalls:
-    """Between two calls the sum is kept in ``accumulated``, and not in ``.grad``."""
+    """Implements ``step`` and ``step_many``. Between calls the gradient sum is in ``accumulated``, not in ``.grad``."""
 
     def __init__(self, core: EngineCore, many: ManyBatches, scheduling: Scheduling, waves: int) -> None:
         self._core = core
@@ -39,11 +39,11 @@ class StepCalls:
         self.accumulated = Accumulated()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Take the sum from an engine's state."""
+        """Restore the accumulated gradients from an engine's state."""
         self.accumulated = Accumulated.from_state(state, self._model.parameters)
 
     def step(self, batch: Any, num_overlapping: int = 1) -> Step:
-        """Run one batch, given how many of its update may overlap."""
+        """Run one batch, and update if it is the last. ``num_overlapping`` batches of its update may overlap."""
         with self._core.call(), self._core.copying(batch):
             self._look_for_mistakes_in_loop()
             if self._needs_closure:
@@ -51,7 +51,7 @@ class StepCalls:
             return self._accumulate(batch, num_overlapping)
 
     def step_many(self, batches: Sequence[Any]) -> list[Step]:
-        """Run the batches of one update after another."""
+        """Run batches that may span several updates. Only batches of the same update overlap."""
         steps: list[Step] = []
         while len(steps) < len(batches):
             num_left = self._batches_per_update - self.accumulated.count
@@ -66,7 +66,7 @@ class StepCalls:
         return steps
 
     def close_round(self) -> None:
-        """Update with what is left, here and on ranks that have more batches, and let the ranks become equal."""
+        """Update with the leftover batches, join the updates of ranks that have more, and synchronize the ranks."""
         self._core.begin_exchange()
         while self._begin_remaining_update():
             self.accumulated.give(self._model.parameters)
@@ -78,7 +78,7 @@ class StepCalls:
             self._ranks.settle()
 
     def begin_update(self, count: int) -> None:
-        """Announce to the other ranks an update with so many batches."""
+        """Announce to the other ranks an update with ``count`` batches."""
         assert self._ranks is not None
         self._core.begin_exchange()
         self._ranks.begin(count, self.accumulated.pattern(self._model.parameters))
@@ -86,7 +86,7 @@ class StepCalls:
     def _step_together(self, batches: Sequence[Any], indexes: range) -> list[Step]:
         self._look_for_mistakes_in_loop()
         contexts = self._many.contexts(batches, indexes)
-        planned = copy.copy(self.accumulated)  # each batch is weighed before the earlier ones are known to count
+        planned = copy.copy(self.accumulated)  # a copy, since a batch is weighed before the earlier ones have succeeded
         weights = [self._weight_of(context, planned) for context in contexts]
         self._core.begin_exchange()
         self.accumulated.give(self._model.parameters)
@@ -149,7 +149,7 @@ class StepCalls:
             request = weight.gradient_request(on_spoiled=self._discard_accumulated)
             shares = self._core.runner.run(context, request, self._core.peers(context, begin, sends=updates))
             accumulated.add(weight.value)
-            schedule = self._core.runner.schedule  # a closure runs the batch again
+            schedule = self._core.runner.schedule  # read it now, since a closure runs the batch again
             return self._core.finished(shares, self._update(self._closure_for(batch)) if updates else None, schedule)
         finally:
             if has_begun:  # otherwise the sum has never been in .grad
@@ -173,7 +173,7 @@ class StepCalls:
         return norm
 
     def _closure_for(self, batch: Any) -> Closure | None:
-        """Return what evaluates a batch for the optimizer; None if an update is more than that batch's gradient."""
+        """Return a closure for the optimizer; None with accumulation, a loss scale, ranks or several optimizers."""
         has_several_optimizers = len(members(self._core.optimizer)) > 1
         if self._batches_per_update > 1 or self._core.updater.scale or self._ranks or has_several_optimizers:
             return None
@@ -200,7 +200,7 @@ class StepCalls:
     def _begin_remaining_update(self) -> bool:
         """Announce an update with the accumulated batches, or return False if no rank has any."""
         left = self.accumulated
-        self._core.updater.loss_scale()  # the user may have changed it
+        self._core.updater.loss_scale()  # pick up a loss scale that the user has changed
         if self._ranks is None:
             return left.count > 0
         if not self._ranks.begin_at_flush(left.count, left.pattern(self._model.parameters)):

@@ -24,10 +24,10 @@ if TYPE_CHECKING:
 
 
 class Updater:
-    """Makes the updates of one runtime.
+    """Updates the weights from the accumulated gradient.
 
     Attributes:
-        scale: the loss scale, if there is an enabled GradScaler.
+        scale: The loss scale, or None without an enabled GradScaler.
     """
 
     def __init__(
@@ -41,9 +41,10 @@ class Updater:
         self.scale = LossScale.of(options.grad_scaler, 1)
 
     def update(self, size: float, *, fused: bool, closure: Callable[[], Any] | None = None) -> Tensor | None:
-        """Update with the sum in ``.grad``, which weighs ``size``, and return the gradient norm if it was computed.
+        """Update the weights from the sum in ``.grad``, and return the gradient norm if it was computed.
 
-        ``closure`` computes that gradient again, for an optimizer that asks for it.
+        ``size`` is the total weight of the summed batches. ``closure`` recomputes the gradient, for an optimizer that
+        asks for it.
         """
         ranks = self._ranks
         scale = self.scale
@@ -68,7 +69,7 @@ class Updater:
                 norm = optimizer_step.clip(self._optimizer, max_norm)
                 optimizer_step.step(self._optimizer, fused=fused, closure=closure)
             self.after_update()
-            if self._options.after_update is None:  # which may have written to any row
+            if self._options.after_update is None:  # the callback may have written to any row of the gradient
                 for used in sparse:
                     recycle_gradient(used.table, used.rows)
         if scale is not None:
@@ -88,7 +89,7 @@ class Updater:
         return self.scale.value(0)
 
     def max_norm(self, default: float | None) -> float | None:
-        """Return the largest gradient norm, which a strategy may set in place of ``default``."""
+        """Return the norm to which gradients are clipped: a strategy's limit if it has one, or else ``default``."""
         if self._exchange.max_step_norm is None:
             return default
         rate = max(float(group["lr"]) for group in self._optimizer.param_groups)
@@ -108,14 +109,14 @@ class Updater:
                 self._options.after_update(self._model.module)
 
     def drop_spare_gradients(self) -> None:
-        """Free what was kept for the next update."""
+        """Free the zeroed gradient buffers that were kept for the embedding tables' next update."""
         for parameter in self._model.parameters:
             drop_spare_gradient(parameter)
 
     def _used_rows(self) -> list[used_rows.UsedRowsOfTable]:
-        """Return the tables that can do without the dense update."""
+        """Return the embedding tables of which only the used rows need an update."""
         model = self._model
-        if not model.has_tokens or model.size < used_rows.MIN_ELEMENTS:  # a tiny model would notice the search
+        if not model.has_tokens or model.size < used_rows.MIN_ELEMENTS:  # the search would slow a tiny model down
             return []
         if self._ranks is not None or model.communicates:  # the exchange has written all of the gradient
             return []

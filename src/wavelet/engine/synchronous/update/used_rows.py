@@ -1,7 +1,7 @@
-"""Updating only the used rows of large embedding tables, with the bits of the dense update.
+"""Updates only the used rows of large embedding tables, with results that are bit-identical to the dense update's.
 
-Where a row's gradient and moments are zero, Adam leaves them so, and AdamW only decays its weights. So during the
-clipping and the step, the optimizer holds a small copy of the other rows in place of the table.
+Where a row's gradient and moments are zero, Adam leaves the row unchanged, and AdamW only decays its weights. So during
+the clipping and the step, the optimizer holds a small copy of the used rows in place of the table.
 
 Nothing is remembered about which rows those are. They are found anew in each update, so any state that was loaded or
 edited is respected. That is cheap, since the system maps all memory that was never written to one page of zeros.
@@ -28,13 +28,13 @@ from wavelet.engine.optimizers import members
 from wavelet.engine.synchronous.update.optimizer_step import FUSED, is_fused
 
 MIN_ELEMENTS = 2**22
-"""At this size, finding a twentieth of the rows and updating them takes as long as the dense update."""
+"""The smallest eligible table. At this size, finding and updating 5% of the rows takes as long as the dense update."""
 _MAX_USED = 0.1
-"""Copying this share of the rows costs about as much as the dense update, and twice as many cost half as much more."""
+"""The largest share of used rows. Copying it costs about as much as the dense update, and twice the share 50% more."""
 _NUM_SAMPLED = 256
-"""So many rows show at little cost that most are used, as they are in a table that is also the output layer."""
+"""The rows sampled to find out cheaply whether too many are used, as in a table that is also the output layer."""
 _VECTOR = 16
-"""The fused kernel may round otherwise in what is left after its last full vector, which has at most so many floats."""
+"""The most floats in a SIMD vector. Rows must be whole vectors, as the fused kernel may round a remainder otherwise."""
 _MOMENTS = "exp_avg", "exp_avg_sq", "max_exp_avg_sq"
 
 
@@ -49,7 +49,7 @@ class UsedRowsOfTable(NamedTuple):
 
     @contextmanager
     def in_place_of_table(self) -> Iterator[None]:
-        """Surround the clipping and the step. If the step does not happen, nothing changes."""
+        """Give the optimizer a copy of the used rows in place of the table, and write them back if it has stepped."""
         assert self.table.grad is not None
         copied = nn.Parameter(self._select(self.table.detach()))
         copied.grad = self._select(self.table.grad)
@@ -65,7 +65,8 @@ class UsedRowsOfTable(NamedTuple):
         finally:
             self.group["params"][self.position] = self.table
             self.optimizer.state.pop(copied, None)
-            # The counter shows a step that an error has followed. It is a float32, and stops growing at 2**24.
+            # After an error, the counter shows whether the step ran. It cannot decide alone, since it is a float32 and
+            # stops growing at 2**24.
             if has_finished or float(of_copy.get("step", 0)) > num_steps:
                 self._write_back(copied, of_copy)
 
@@ -89,7 +90,7 @@ class UsedRowsOfTable(NamedTuple):
 
 
 def find_used_rows(optimizer: Optimizer, tables: Sequence[nn.Parameter]) -> list[UsedRowsOfTable]:
-    """Return them for those tables for which that is exact and saves time."""
+    """Return the used rows of each table for which updating only those rows is exact and saves time."""
     if not all(type(member) in FUSED and not has_observed_step(member) for member in members(optimizer)):
         return []
     found = []
@@ -123,8 +124,8 @@ def _has_plain_rows(tensor: Tensor, table: Tensor) -> bool:
 
 
 def _only_decays_unused_rows(optimizer: Optimizer, group: dict[str, Any]) -> bool:
-    """Only the fused kernel gives a row the same bits wherever it lies."""
-    if group["weight_decay"] and not group.get("decoupled_weight_decay"):  # Adam adds it to the gradient
+    """Whether a step at most decays unused rows, and is fused, so that a row's bits do not depend on its position."""
+    if group["weight_decay"] and not group.get("decoupled_weight_decay"):  # Adam adds the decay to the gradient
         return False
     if group["eps"] < torch.finfo(torch.float32).tiny:  # zero would be divided by zero
         return False
