@@ -110,10 +110,12 @@ def _use_huge_pages(tensors: Iterable[torch.Tensor]) -> None:
     Every microbatch reads all weights, so their TLB misses count several times per step. A refusal does no harm.
     """
     plain = (
-        each for each in tensors if type(each) is torch.nn.Parameter and each.is_cpu and each.layout == torch.strided
+        tensor
+        for tensor in tensors
+        if type(tensor) is torch.nn.Parameter and tensor.is_cpu and tensor.layout == torch.strided
     )
     spans: list[list[int]] = []
-    for start, size in sorted((each.data_ptr(), each.nbytes) for each in plain):
+    for start, size in sorted((tensor.data_ptr(), tensor.nbytes) for tensor in plain):
         if spans and start - spans[-1][1] < _HUGE_PAGE // 4:
             spans[-1][1] = max(spans[-1][1], start + size)
         else:
@@ -298,7 +300,7 @@ def environment(allocator: str, base: Mapping[str, str] = os.environ) -> dict[st
         try:
             find_or_build()  # compile now, so that a process that is being measured does not have to
         except PoolUnavailable as error:
-            raise ValueError(f"the pool cannot be had: {error}") from error
+            raise ValueError(f"the pool allocator is unavailable: {error}") from error
         return {**names, VARIABLE: "pool"}
     if allocator != "tcmalloc":
         raise ValueError(f"unknown allocator {allocator!r}: choose from {standard_allocator()}, tcmalloc, pool")

@@ -37,7 +37,7 @@ def entries_of(value: Any) -> Mapping[Any, Any] | None:
     if isinstance(value, (list, tuple)):
         return dict(zip(getattr(value, "_fields", range(len(value))), value, strict=True))
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        names = (each.name for each in dataclasses.fields(value))
+        names = (field.name for field in dataclasses.fields(value))
         return {name: getattr(value, name) for name in names if hasattr(value, name)}
     return None
 
@@ -198,7 +198,7 @@ def attributes_held_by(value: Any) -> dict[str, Any]:
     if isinstance(value, (str, int, float, NoneType)):
         return {}
     slots = (vars(kind).get("__slots__", ()) for kind in type(value).__mro__)
-    names = itertools.chain(*([each] if isinstance(each, str) else each for each in slots))
+    names = itertools.chain(*([declared] if isinstance(declared, str) else declared for declared in slots))
     return {name: getattr(value, name) for name in names if hasattr(value, name)} | getattr(value, "__dict__", {})
 
 
@@ -284,7 +284,7 @@ def parts_of(tensor: Tensor) -> list[Tensor]:
     """
     tensor = local(tensor)
     if inner := inner_tensors(tensor):
-        return [part for each in inner for part in parts_of(each)]
+        return [part for inner_tensor in inner for part in parts_of(inner_tensor)]
     if tensor.layout == torch.strided:
         return [tensor]
     if tensor.layout == torch.sparse_coo:

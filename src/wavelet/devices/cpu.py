@@ -240,9 +240,9 @@ def share_cores(num_shares: int) -> list[set[int]]:
         return []
     allowed = os.sched_getaffinity(0)
     cores = sorted({min(siblings): siblings for siblings in (_siblings(cpu) & allowed for cpu in allowed)}.items())
-    each = len(cores) // num_shares
-    dealt = [siblings for _, siblings in cores[: each * num_shares]]
-    return [set().union(*dealt[share::num_shares]) for share in range(num_shares)] if each else []
+    share_size = len(cores) // num_shares
+    dealt = [siblings for _, siblings in cores[: share_size * num_shares]]
+    return [set().union(*dealt[share::num_shares]) for share in range(num_shares)] if share_size else []
 
 
 def pin(cores: set[int]) -> None:

@@ -125,7 +125,7 @@ class Cuda(Device):
         stream, callers = self._streams[wave], torch.cuda.current_stream(self.device)
         if not self._separate and callers != stream:
             raise ValueError(
-                "the current CUDA stream is another than at the first batch: call engine.drain() before you change it."
+                "the current CUDA stream has changed since the first batch: call engine.drain() before you change it."
             )
         if self._separate:
             stream.wait_stream(callers)  # this includes the previous forward, which the caller's stream has waited for
@@ -195,8 +195,8 @@ class Cuda(Device):
         return [moments[0].elapsed_time(moment) / 1000 for moment in moments]
 
     def library_bytes(self) -> int:
-        each = _workspace_bytes(torch.cuda.get_device_capability(self.device))
-        return 2 * each if self._separate else each  # the caller's thread launches on every stream
+        workspace = _workspace_bytes(torch.cuda.get_device_capability(self.device))
+        return 2 * workspace if self._separate else workspace  # the caller's thread launches on every stream
 
     def give_back(self) -> None:
         torch.cuda.empty_cache()

@@ -78,7 +78,7 @@ def mean_of_window(window: Sequence[Gradients], size: int) -> Gradients:
 
     Consumes the oldest entry if the window is full; the others stay as they are.
     """
-    if len(window) == size > 1 and all(map(_is_whole, window)):
+    if len(window) == size > 1 and all(map(_are_all_dense, window)):
         summed: list[Tensor] = list(window[0])  # type: ignore[arg-type]
         for newer in window[1:]:
             foreach.add_(summed, newer)  # type: ignore[arg-type]
@@ -88,8 +88,8 @@ def mean_of_window(window: Sequence[Gradients], size: int) -> Gradients:
     owned = [len(window) == size and gradient is not None for gradient in total]
     for newer in window[1:]:
         add_(total, newer, owned)
-        owned = [mine or new is not None for mine, new in zip(owned, newer, strict=True)]
-    total = [part if mine or part is None else part.clone() for mine, part in zip(owned, total, strict=True)]
+        owned = [is_owned or new is not None for is_owned, new in zip(owned, newer, strict=True)]
+    total = [part if is_owned or part is None else part.clone() for is_owned, part in zip(owned, total, strict=True)]
     if size > 1:
         divide_(total, size)
     return total
@@ -97,14 +97,14 @@ def mean_of_window(window: Sequence[Gradients], size: int) -> Gradients:
 
 def midpoints(older: Gradients, newer: Gradients) -> Gradients:
     """Return the mean of a full window of two. It takes one pass over memory and not two, but rounds differently."""
-    are_dense = [_is_whole([old, new]) for old, new in zip(older, newer, strict=True)]
+    are_dense = [_are_all_dense([old, new]) for old, new in zip(older, newer, strict=True)]
     if any(are_dense):
         foreach.lerp_(list(compress(older, are_dense)), list(compress(newer, are_dense)), 0.5)  # type: ignore[arg-type]
     pairs = zip(older, newer, are_dense, strict=True)
     return [old if is_dense else mean_of_window([[old], [new]], 2)[0] for old, new, is_dense in pairs]
 
 
-def _is_whole(gradients: Gradients) -> bool:
+def _are_all_dense(gradients: Gradients) -> bool:
     """Whether there are gradients, and none of them is missing or sparse."""
     return bool(gradients) and all(g is not None and g.layout is torch.strided for g in gradients)
 
@@ -132,7 +132,9 @@ def copy_all(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
 
 def of_trained(parameters: Sequence[nn.Parameter], gradients: Gradients) -> Gradients:
     """Return the gradients with None for each frozen parameter, which may still have one from before it was frozen."""
-    return [each if parameter.requires_grad else None for parameter, each in zip(parameters, gradients, strict=True)]
+    return [
+        gradient if parameter.requires_grad else None for parameter, gradient in zip(parameters, gradients, strict=True)
+    ]
 
 
 def take_gradients(parameters: Sequence[nn.Parameter]) -> Gradients:

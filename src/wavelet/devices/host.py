@@ -30,7 +30,7 @@ _copies = _Copies()
 def host_copies(fields: Sequence[Tensor]) -> Iterator[None]:
     """Surround the work on one batch. Inside, the first `on_host` of one of these ``fields`` copies all of them."""
     before = _copies.waiting, _copies.known
-    _copies.waiting = [each for each in fields if each.is_cuda and describes_samples(each)]
+    _copies.waiting = [field for field in fields if field.is_cuda and describes_samples(field)]
     _copies.known = WeakIdKeyDictionary()
     try:
         yield
@@ -48,10 +48,10 @@ def on_host(tensor: Tensor) -> Tensor:
     """Return a read-only CPU version of a tensor. This waits for the GPU unless a host copy is cached."""
     if tensor.is_cpu:
         return tensor
-    if any(tensor is each for each in _copies.waiting):
+    if any(tensor is field for field in _copies.waiting):
         fields, _copies.waiting = _copies.waiting, ()
-        copies = [each.detach().to("cpu", non_blocking=True) for each in fields]
-        for device in {each.device for each in fields}:
+        copies = [field.detach().to("cpu", non_blocking=True) for field in fields]
+        for device in {field.device for field in fields}:
             torch.cuda.current_stream(device).synchronize()
         for field, values in zip(fields, copies, strict=True):
             remember(field, values)
@@ -76,7 +76,7 @@ def derived(tensor: Tensor, change: Callable[[Tensor], Tensor]) -> Tensor:
     """Return ``change(tensor)``. If ``tensor`` has a host copy, apply ``change`` to it too and cache the result."""
     result = change(tensor)
     if tensor.is_cuda and result is not tensor:
-        values = on_host(tensor) if any(tensor is each for each in _copies.waiting) else known_values(tensor)
+        values = on_host(tensor) if any(tensor is field for field in _copies.waiting) else known_values(tensor)
         if values is not None:
             remember(result, change(values))
     return result
@@ -85,7 +85,7 @@ def derived(tensor: Tensor, change: Callable[[Tensor], Tensor]) -> Tensor:
 def rows_of(tensor: Tensor, rows: Sequence[int]) -> Tensor:
     """Return ``tensor[rows]``. On a GPU that expression would wait while it copies the list."""
     index = torch.tensor(rows, dtype=torch.long, device="cpu")
-    return derived(tensor, lambda each: each[send(index, each.device)])
+    return derived(tensor, lambda field: field[send(index, field.device)])
 
 
 def send(tensor: Tensor, device: torch.device) -> Tensor:

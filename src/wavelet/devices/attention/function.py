@@ -53,13 +53,13 @@ class RangedAttention(SelfContainedFunction):
         # Only torch's own operators can be differentiated again, or mapped over a batch of gradients.
         if torch.is_grad_enabled() or not is_plain_memory(output_gradient):
             implementation = PortableAttention()
-        _, _, _, of_mask, _ = ctx.needs_input_grad
+        _, _, _, needs_mask, _ = ctx.needs_input_grad
         is_packed = ctx.settings.rows is not None
         if is_packed:
             output_gradient = _as_sample(output_gradient)
         with _without_autocast():
             problem = _problem(query, key, value, mask, ctx.settings)
-            found = implementation.backward(problem, kept, output_gradient.float(), of_mask=of_mask)
+            found = implementation.backward(problem, kept, output_gradient.float(), needs_mask=needs_mask)
         gradients = found.query, _by_group(found.key, problem.key), _by_group(found.value, problem.value)
         # Autograd casts each gradient to its input's dtype, and sums that of the mask where it was broadcast.
         return *(map(_as_rows, gradients) if is_packed else gradients), found.mask, None

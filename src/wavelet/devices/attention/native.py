@@ -21,8 +21,8 @@ _VIEWS = (
     *("query_gradient", "key_gradient", "value_gradient", "bias_gradient"),
 )
 _SIZES = ("num_samples", "num_heads", "heads_per_group", "num_queries", "num_keys", "key_size", "value_size")
-_OF_QUERIES = frozenset({"query", "output", "output_gradient", "query_gradient"})
-_OF_KEYS = frozenset({"key", "value", "key_gradient", "value_gradient"})
+_QUERY_VIEWS = frozenset({"query", "output", "output_gradient", "query_gradient"})
+_KEY_VIEWS = frozenset({"key", "value", "key_gradient", "value_gradient"})
 _MAX_PART = 2**15
 """The most key elements in one task. With the values and the gradients of both, they take 512 KiB of cache."""
 _MAX_KEYS_PER_PART = 512
@@ -78,13 +78,13 @@ class NativeAttention:
         return Output(output, () if statistics is None else (output, statistics))
 
     def backward(
-        self, problem: Problem, kept: Sequence[Tensor], output_gradient: Tensor, *, of_mask: bool
+        self, problem: Problem, kept: Sequence[Tensor], output_gradient: Tensor, *, needs_mask: bool
     ) -> Gradients:
-        """Return the gradients of the query, key and value. With ``of_mask``, also the additive mask's."""
+        """Return the gradients of the query, key and value. With ``needs_mask``, also the additive mask's."""
         output, statistics = kept or (None, None)
         inputs = problem.query, problem.key, problem.value
         query, key, value = (problem.empty_for_heads(tensor, tensor.size(3)) for tensor in inputs)
-        mask = query.new_zeros(problem.scores_shape) if of_mask else None
+        mask = query.new_zeros(problem.scores_shape) if needs_mask else None
         self._run(
             problem,
             output=output,
@@ -106,7 +106,7 @@ class NativeAttention:
         ranges = Ranges.without_mask(num_tokens, num_tokens, is_causal=True)
         problem = Problem(query, key, value, None, ranges, size**-0.5, Dropout())
         output, kept = self.forward(problem)
-        gradients = self.backward(problem, kept, output_gradient, of_mask=False)
+        gradients = self.backward(problem, kept, output_gradient, needs_mask=False)
 
         query, key, value = (tensor.double().requires_grad_() for tensor in (query, key, value))
         causal_bias = query.new_full((num_tokens, num_tokens), -math.inf).triu(1)
@@ -169,14 +169,14 @@ def _with_adjacent_columns(tensor: Tensor) -> Tensor:
 def _rows_of(name: str, rows: PackedRows | None) -> Tensor | None:
     if rows is None:
         return None
-    return rows.queries if name in _OF_QUERIES else rows.keys if name in _OF_KEYS else None
+    return rows.queries if name in _QUERY_VIEWS else rows.keys if name in _KEY_VIEWS else None
 
 
 def _view_of(tensor: Tensor, rows: Tensor | None) -> _View:
     """Describe a tensor's address and strides to the kernel. A dimension of size 1 is broadcast."""
     num_samples, num_heads, num_tokens, _ = tensor.shape
-    of_sample, of_head, of_token, _ = tensor.stride()
-    inner_strides = of_head if num_heads > 1 else 0, of_token if num_tokens > 1 else 0
+    sample_stride, head_stride, token_stride, _ = tensor.stride()
+    inner_strides = head_stride if num_heads > 1 else 0, token_stride if num_tokens > 1 else 0
     if rows is None:
-        return _View(tensor.data_ptr(), (of_sample if num_samples > 1 else 0, *inner_strides), None)
+        return _View(tensor.data_ptr(), (sample_stride if num_samples > 1 else 0, *inner_strides), None)
     return _View(tensor.data_ptr(), (rows.stride(0), *inner_strides), rows.data_ptr())

@@ -57,28 +57,28 @@ class PortableAttention:
         return Output(output)
 
     def backward(
-        self, problem: Problem, kept: Sequence[Tensor], output_gradient: Tensor, *, of_mask: bool
+        self, problem: Problem, kept: Sequence[Tensor], output_gradient: Tensor, *, needs_mask: bool
     ) -> Gradients:
-        """Return the gradients of the query, key and value. With ``of_mask``, also the additive mask's."""
+        """Return the gradients of the query, key and value. With ``needs_mask``, also the additive mask's."""
         if (rows := problem.rows) is not None:
             unpacked = _unpacked_problem(problem), kept, _unpacked(output_gradient, rows.queries)
-            query, key, value, mask = self.backward(*unpacked, of_mask=of_mask)
+            query, key, value, mask = self.backward(*unpacked, needs_mask=needs_mask)
             return Gradients(_packed(query, rows.queries), _packed(key, rows.keys), _packed(value, rows.keys), mask)
         samples_and_heads = problem.query.shape[:2]
         inputs = problem.query, problem.key, problem.value
         # Allocate from the output's gradient, to inherit the hidden batch dimension that ``vmap`` may have given it.
         query, key, value = (output_gradient.new_zeros(*samples_and_heads, *tensor.shape[2:]) for tensor in inputs)
-        mask = output_gradient.new_zeros(problem.scores_shape) if of_mask else None
+        mask = output_gradient.new_zeros(problem.scores_shape) if needs_mask else None
         for block in _blocks(problem):
-            of_output = output_gradient[block.queries] * problem.dropout.gain
-            of_weights = block.dropped(of_output @ block.value.mT)
-            mean = (block.weights * of_weights).sum(-1, keepdim=True)
-            of_scores = block.weights * (of_weights - mean)
-            query[block.queries] = of_scores @ block.key * problem.scale
-            key[block.keys].add_(of_scores.mT @ block.query)
-            value[block.keys].add_(block.dropped(block.weights).mT @ of_output)
+            grad_output = output_gradient[block.queries] * problem.dropout.gain
+            grad_weights = block.dropped(grad_output @ block.value.mT)
+            mean = (block.weights * grad_weights).sum(-1, keepdim=True)
+            grad_scores = block.weights * (grad_weights - mean)
+            query[block.queries] = grad_scores @ block.key * problem.scale
+            key[block.keys].add_(grad_scores.mT @ block.query)
+            value[block.keys].add_(block.dropped(block.weights).mT @ grad_output)
             if mask is not None:
-                mask[block.queries][..., block.keys[-1]] = of_scores
+                mask[block.queries][..., block.keys[-1]] = grad_scores
         return Gradients(query, key, value, mask)
 
 

@@ -64,7 +64,7 @@ class DirectSum:
     def gradients(self, gradient: Tensor, images: Tensor, weight: Tensor, needs: Needs) -> ConvolutionGradients:
         """Return the gradients of the images and of the weight, with None for one that is not needed."""
         _, stride, padding = self._window
-        of_images, of_weight, _ = torch.ops.aten.convolution_backward(
+        grad_images, grad_weight, _ = torch.ops.aten.convolution_backward(
             *(gradient, images, weight, None, [stride] * 2, [padding] * 2),
             dilation=[1, 1],
             transposed=False,
@@ -73,7 +73,7 @@ class DirectSum:
             output_mask=[*needs, False],
         )
         needs_images, needs_weight = needs
-        return of_images if needs_images else None, of_weight if needs_weight else None
+        return grad_images if needs_images else None, grad_weight if needs_weight else None
 
     def gradients_behind(
         self, gradient: Tensor, images: Tensor, origin: Unnormalized, weight: Tensor, needs: Needs
@@ -100,8 +100,8 @@ class InSlices(DirectSum):
         if len(slices) == 1:
             return super().gradients(gradient, images, weight, needs)
         parts = zip(*(DirectSum.gradients(self, gradient, *operands, needs) for operands in slices), strict=True)
-        of_images, of_weight = (None if each[0] is None else torch.cat(each, 1) for each in parts)
-        return of_images, of_weight
+        grad_images, grad_weight = (None if chunks[0] is None else torch.cat(chunks, 1) for chunks in parts)
+        return grad_images, grad_weight
 
     def _slices(self, images: Tensor, weight: Tensor) -> list[tuple[Tensor, Tensor]]:
         if images.dtype != torch.float64 or self._groups > 1:  # torch processes the groups one by one anyway
@@ -129,14 +129,14 @@ class Winograd(DirectSum):
         kernel, padding = self._kernels.winograd, self._window.padding
         needs_images, needs_weight = needs
         # Compute the images' gradient even if it is not needed, since only that call checks for huge gradient values.
-        of_images = None if self._has_refused_images else kernel.input_gradient(gradient, weight, padding)
-        if of_images is None:
+        grad_images = None if self._has_refused_images else kernel.input_gradient(gradient, weight, padding)
+        if grad_images is None:
             return super().gradients(gradient, images, weight, needs)
-        of_weight = kernel.weight_gradient(gradient, images, padding) if needs_weight else None
-        if needs_weight and of_weight is None:
-            del of_images  # free it first, since a budget has not measured it together with torch's result
+        grad_weight = kernel.weight_gradient(gradient, images, padding) if needs_weight else None
+        if needs_weight and grad_weight is None:
+            del grad_images  # free it first, since a budget has not measured it together with torch's result
             return super().gradients(gradient, images, weight, needs)
-        return of_images if needs_images else None, of_weight
+        return grad_images if needs_images else None, grad_weight
 
 
 class FallingBack(Winograd):
@@ -194,12 +194,12 @@ class Pointwise(DirectSum):
     def gradients(self, gradient: Tensor, images: Tensor, weight: Tensor, needs: Needs) -> ConvolutionGradients:
         needs_images, needs_weight = needs
         rows = _as_matrix(gradient)
-        of_images = of_weight = None
+        grad_images = grad_weight = None
         if needs_weight:
-            of_weight = _multiply(rows.t(), _as_matrix(self._unfold(images))).view(weight.shape).detach()
+            grad_weight = _multiply(rows.t(), _as_matrix(self._unfold(images))).view(weight.shape).detach()
         if needs_images:
-            of_images = self._fold(_as_images(_multiply(rows, weight.flatten(1)), gradient), images.shape)
-        return of_images, of_weight
+            grad_images = self._fold(_as_images(_multiply(rows, weight.flatten(1)), gradient), images.shape)
+        return grad_images, grad_weight
 
     def _unfold(self, images: Tensor) -> Tensor:
         stride = self._window.stride
@@ -208,9 +208,9 @@ class Pointwise(DirectSum):
     def _fold(self, gradient: Tensor, shape: torch.Size) -> Tensor:
         if self._window.stride == 1:
             return gradient
-        of_images = empty_images(*shape).zero_()
-        self._unfold(of_images).copy_(gradient)
-        return of_images
+        grad_images = empty_images(*shape).zero_()
+        self._unfold(grad_images).copy_(gradient)
+        return grad_images
 
 
 class Unfolded(Pointwise):

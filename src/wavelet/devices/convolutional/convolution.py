@@ -59,14 +59,14 @@ class NativeConvolution(ImageLibrary):
         With an ``origin``, the images are the input of a BatchNorm before the convolution.
         """
         needs_images, needs_weight = needs
-        of_input = empty_images(*images.shape) if needs_images else None
-        of_weight = weight.new_empty(weight.shape) if needs_weight else None
+        grad_input = empty_images(*images.shape) if needs_images else None
+        grad_weight = weight.new_empty(weight.shape) if needs_weight else None
         operands = {"input": channels_last(images), "weight": weight.contiguous(), "output": channels_last(gradient)}
-        results = {"of_input": of_input, "of_weight": of_weight}
+        results = {"of_input": grad_input, "of_weight": grad_weight}
         if origin is not None:
             operands |= origin._asdict()
         self._run(_DIFFERENTIATE, **operands, **results, **window.fields(images.shape), out_channels=weight.size(0))
-        return of_input, of_weight
+        return grad_input, grad_weight
 
     def _trial(self) -> Iterable[tuple[Any, Tensor]]:
         images = trial_values(2, _TRIAL_CHANNELS, 7, 9).requires_grad_()

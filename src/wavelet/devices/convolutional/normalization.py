@@ -52,8 +52,8 @@ class Normalization(NamedTuple):
 
     def mean_and_variance(self) -> tuple[Tensor, Tensor]:
         """Return a BatchNorm's mean and biased variance for each channel."""
-        of_batch = self.statistics[0]
-        return of_batch[0], of_batch[1]
+        batch_statistics = self.statistics[0]
+        return batch_statistics[0], batch_statistics[1]
 
     def update_running(self, mean: Tensor, variance: Tensor, momentum: float) -> None:
         """Update a BatchNorm's running statistics. As in torch, their version counters do not change."""

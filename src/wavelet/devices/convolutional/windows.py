@@ -68,10 +68,10 @@ class NativeWindows(ImageLibrary):
 
     def pool_gradient(self, gradient: Tensor, winners: Tensor, shape: Sequence[int], window: SquareWindow) -> Tensor:
         """Return the gradient of the input of `pool`, given that input's ``shape`` and the maxima's positions."""
-        of_input = empty_images(*shape)
+        grad_input = empty_images(*shape)
         operands = {"output": channels_last(gradient), "winners": winners.contiguous()}
-        self._slide(_DIFFERENTIATE_POOL, shape, window, **operands, of_input=of_input)
-        return of_input
+        self._slide(_DIFFERENTIATE_POOL, shape, window, **operands, of_input=grad_input)
+        return grad_input
 
     def unfold(self, images: Tensor, window: SquareWindow) -> Tensor:
         """Return images in which each pixel holds a window of size 3, in the order of a weight's row."""
@@ -81,9 +81,9 @@ class NativeWindows(ImageLibrary):
 
     def fold(self, gradient: Tensor, shape: Sequence[int], window: SquareWindow) -> Tensor:
         """Return the gradient of the images that were unfolded, which had this shape."""
-        of_input = empty_images(*shape)
-        self._slide(_FOLD, shape, window, output=channels_last(gradient), of_input=of_input)
-        return of_input
+        grad_input = empty_images(*shape)
+        self._slide(_FOLD, shape, window, output=channels_last(gradient), of_input=grad_input)
+        return grad_input
 
     def _slide(self, operation: int, shape: Sequence[int], window: SquareWindow, **tensors: Tensor | None) -> None:
         self._run(operation, **tensors, **window.fields(shape))

@@ -42,17 +42,17 @@ class FastProduct(SelfContainedFunction):
         if gradient is None:  # zeros would let weight decay reach a layer that gets no gradient from torch
             return None, None, None, None
         needs_bias, needs_inputs, needs_weight, _ = ctx.needs_input_grad
-        of_bias = of_inputs = of_weight = None
+        grad_bias = grad_inputs = grad_weight = None
         if needs_inputs:
-            of_inputs = _input_gradient(ctx, gradient)
+            grad_inputs = _input_gradient(ctx, gradient)
         if needs_bias and not ctx.skips_parameters:
-            of_bias = gradient.sum(0)
+            grad_bias = gradient.sum(0)
         if needs_weight and not ctx.skips_parameters:
             (inputs,) = ctx.saved_tensors
             left, right = (gradient.t(), inputs) if ctx.transposes else (inputs.t(), gradient)
-            of_weight = sum_over_tokens(left, right)
+            grad_weight = sum_over_tokens(left, right)
         ctx.skips_parameters = False
-        return of_bias, of_inputs, of_weight, None
+        return grad_bias, grad_inputs, grad_weight, None
 
 
 def sum_over_tokens(left: Tensor, right: Tensor) -> Tensor:

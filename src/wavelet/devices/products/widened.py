@@ -45,16 +45,16 @@ class WidenedProduct(SelfContainedFunction):
         needs_bias, needs_inputs, needs_weight, _ = ctx.needs_input_grad
         inputs, weight = ctx.saved_tensors
         dtype, wide = gradient.dtype, gradient.float()
-        of_bias = of_inputs = of_weight = None
+        grad_bias = grad_inputs = grad_weight = None
         if needs_bias:
-            of_bias = gradient.sum(0)
+            grad_bias = gradient.sum(0)
         if needs_inputs:
             factor = weight.float()
-            of_inputs = _multiply(wide, factor if ctx.transposes else factor.t()).to(dtype)
+            grad_inputs = _multiply(wide, factor if ctx.transposes else factor.t()).to(dtype)
         if needs_weight:
             left, right = (wide.t(), inputs.float()) if ctx.transposes else (inputs.float().t(), wide)
-            of_weight = _multiply(left, right).to(dtype)
-        return of_bias, of_inputs, of_weight, None
+            grad_weight = _multiply(left, right).to(dtype)
+        return grad_bias, grad_inputs, grad_weight, None
 
 
 def can_be_widened(name: str, args: Sequence[Any]) -> bool:
