@@ -21,7 +21,7 @@ from wavelet.waves.skipping.fast_path import FastPath
 
 _ROOM_FOR_OVERLAP = 1.7
 """The activation memory, as a multiple of one microbatch's peak, at which two waves hardly wait for each other."""
-_TOO_MANY = 3
+_MAX_COUNT_GROWTH = 3
 """The most by which making room for a second wave may multiply the microbatches, before their overhead outweighs it."""
 _MIN_ROWS_UNCHECKED = 2
 """The fewest samples in a measurement if no check has run the loss on one sample, since many losses raise on one."""
@@ -114,9 +114,9 @@ def cut_to_fit(
         parts = within(fitting.room / _ROOM_FOR_OVERLAP)
         # If most of the memory does not shrink with the microbatch, a second wave would need too many microbatches.
         are_tiny = max(map(len, parts)) < 2 * fitting.min_rows
-        if are_tiny and len(parts) > _TOO_MANY * len(groups):
+        if are_tiny and len(parts) > _MAX_COUNT_GROWTH * len(groups):
             for_one_wave = within(fitting.room)
-            if len(parts) > _TOO_MANY * len(for_one_wave):
+            if len(parts) > _MAX_COUNT_GROWTH * len(for_one_wave):
                 parts = for_one_wave
     return Cut(parts, largest_first(lengths.numpy(), parts) if len(parts) > len(groups) else None)
 

@@ -54,7 +54,7 @@ from wavelet.waves.skipping.fast_path import FastPath
 from wavelet.waves.turns import Turns
 
 _Result = TypeVar("_Result")
-_RETIMED = 3
+_RETIMING_FACTOR = 3
 """A microbatch is timed if it exceeds the last timed one by this factor. Small ones mostly time overhead."""
 _IN_MODULE = "module"
 """The name of the heap marks at which a module would run its microbatches."""
@@ -187,7 +187,7 @@ class Meter(CheckClock):
         recorder = BytesRecorder(module, num_blocks, self._device, _bytes_in(step.batch), gradients_stay=False)
         # A hook would leave a weight's gradient to autograd, whose temporary the real backward does not make.
         path = self._run(footprint, step, recorder, recorder.recording(hooked=False), counts_calls=not is_one_block)
-        if footprint.timed is None or elements(shapes) > _RETIMED * footprint.timed[0]:
+        if footprint.timed is None or elements(shapes) > _RETIMING_FACTOR * footprint.timed[0]:
             clock = SecondsRecorder(num_blocks, self._device)
             self._run(footprint, step, clock, _timing(clock, threads))
             footprint.note_seconds(elements(shapes), clock.result())

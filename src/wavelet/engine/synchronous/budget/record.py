@@ -22,7 +22,7 @@ from wavelet.waves.microbatches.split import Split
 
 _ALLOWANCE = 128 * 2**20
 """The bytes reserved for kernels that are yet to be loaded, and for the buffers of BLAS and of the profiler."""
-_HOLES = 8
+_FRAGMENTATION_DIVISOR = 8
 """Heap fragmentation is estimated as the allocated bytes divided by this number."""
 
 
@@ -105,7 +105,7 @@ class PlanRecord:
             speed,
             None,
             replace(profile, model=model_print(self._model.module)),
-            self._baseline + total // _HOLES if self._baseline else 0,
+            self._baseline + total // _FRAGMENTATION_DIVISOR if self._baseline else 0,
         )
 
 
