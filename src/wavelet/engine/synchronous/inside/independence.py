@@ -52,7 +52,7 @@ EARLIER_GRAPH = Refusal(Code.EARLIER_GRAPH, "it uses a tensor with a gradient th
 TWO_DO_NOT_FIT = Refusal(Code.OVER_BUDGET, "two of its samples do not fit")
 _QUANTILES = (0.6, 0.0, 1.0, 0.3)
 """The length quantiles of the checked samples. They are unsorted, to expose a module that sorts its samples."""
-_WORTHWHILE = 2
+_MIN_ACTIVATION_RATIO = 2
 """The smallest ratio of a module's activations to its outputs at which splitting pays. The outputs stay in memory."""
 _BYTES_PER_SAVED_BYTE = 1.5
 """A sample's memory in the check as a multiple of its activations, which allows for the backward's temporaries."""
@@ -172,7 +172,7 @@ def _ways_to_split(call: ModuleCall, sides: Sequence[Side]) -> list[tuple[list[s
 
 def _checked_samples(call: ModuleCall, sides: Sequence[Side], sample: SampleBytes, room: float) -> ModuleCall:
     """Return a call of a few samples of several lengths. Raises `Refused` if the module is not worth a check."""
-    if torch.is_grad_enabled() and 0 < sample.activations < _WORTHWHILE * sample.outputs:
+    if torch.is_grad_enabled() and 0 < sample.activations < _MIN_ACTIVATION_RATIO * sample.outputs:
         raise Refused(Code.MORE_MEMORY, "its outputs take about as much memory as its activations")
     fitting = room / max(1, _BYTES_PER_SAVED_BYTE * sample.activations)
     count = int(min(len(_QUANTILES), call.size, fitting))
@@ -258,14 +258,14 @@ def _outline(
     sandbox = Sandbox(whole.module)
     with DroppedActivations(whole.module):
         with sandbox:
-            of_whole = _call(whole, whole.piece(list(range(whole.size))))
+            whole_result = _call(whole, whole.piece(list(range(whole.size))))
         counts = sandbox.counts
         width = max(1, sum(side.width(cut.fields) or 0 for side in cut.sides))
         cost = Cost(work_of(counts) / (whole.size * width), counts.operators, counts.weights, largest=0, saved=0)
         with sandbox:
-            of_parts = [_call(cut, microbatch) for microbatch in microbatches]
-        placements = learn_placements(cut, of_whole, of_parts)
-    graph = Graph(*tensors_in([run.result for run in (of_whole, *of_parts)]))
+            part_results = [_call(cut, microbatch) for microbatch in microbatches]
+        placements = learn_placements(cut, whole_result, part_results)
+    graph = Graph(*tensors_in([run.result for run in (whole_result, *part_results)]))
     return placements, cost, operators_of(graph)
 
 
