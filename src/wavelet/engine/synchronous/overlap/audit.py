@@ -87,13 +87,13 @@ def _outcomes(
         work.run(schedule)
         if work.failure is not None:
             raise work.failure
-        buffers = (buffer if buffer.is_floating_point() else _countable(buffer) for buffer in buffers_of(model))
+        buffers = (buffer if buffer.is_floating_point() else _as_floating(buffer) for buffer in buffers_of(model))
         # Compare only parameters. Each forward may create other leaves, which have no counterpart in the other run.
-        of_both = BatchOutcome(0.0, {}, projection_of(model.parameters), kept(buffers, None), {}, None)
+        combined = BatchOutcome(0.0, {}, projection_of(model.parameters), kept(buffers, None), {}, None)
         losses = (attempt.gradient.shares.loss().item() for attempt in work.attempts)
-        return [of_both, *(BatchOutcome(loss, {}, {}, (), {}, None) for loss in losses)]
+        return [combined, *(BatchOutcome(loss, {}, {}, (), {}, None) for loss in losses)]
 
 
-def _countable(buffer: Tensor) -> Tensor:
+def _as_floating(buffer: Tensor) -> Tensor:
     """Cast an integer buffer so that `differences` compares it. Both runs have the same forwards, so it must match."""
     return buffer if buffer.is_complex() else buffer.double()

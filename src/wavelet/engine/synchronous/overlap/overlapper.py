@@ -236,8 +236,8 @@ class Overlapper:
         own = self.verdicts.get(context.kind)
         if own is not None and own.cost is not None:
             return own.cost
-        of_splitting = self._runner.chooser.verdicts.get(context.kind)
-        return None if of_splitting is None else of_splitting.evidence.cost
+        split_verdict = self._runner.chooser.verdicts.get(context.kind)
+        return None if split_verdict is None else split_verdict.evidence.cost
 
     def _schedule(self, num_batches: int) -> Schedule:
         threads = torch.get_num_threads()
