@@ -121,7 +121,7 @@ class RankSync(ExchangeRuntime):
             ValueError: The model's parameters are no longer those that the ranks have agreed on.
         """
         if list(map(id, self._model.parameters)) != list(self._indexes):
-            raise ValueError("the model's parameters have changed since the ranks met: make a new engine.")
+            raise ValueError("the model's parameters have changed since the ranks connected: make a new engine.")
         groups = read_hyper_parameters(self._optimizer)
         self._counts = {}
         if len(groups) != self._num_groups:
