@@ -55,13 +55,13 @@ class StepCalls:
         steps: list[Step] = []
         while len(steps) < len(batches):
             num_left = self._batches_per_update - self.accumulated.count
-            of_update = batches[len(steps) : len(steps) + num_left]
-            last_sends = self._ranks is not None and len(of_update) == num_left
+            update_batches = batches[len(steps) : len(steps) + num_left]
+            last_sends = self._ranks is not None and len(update_batches) == num_left
             steps += self._many.run(
-                of_update,
-                len(of_update) - last_sends,
-                partial(self._step_together, of_update),
-                lambda index, count, batches=of_update: self.step(batches[index], count),  # type: ignore[misc]
+                update_batches,
+                len(update_batches) - last_sends,
+                partial(self._step_together, update_batches),
+                lambda index, count, batches=update_batches: self.step(batches[index], count),  # type: ignore[misc]
             )
         return steps
 

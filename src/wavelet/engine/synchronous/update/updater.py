@@ -122,6 +122,6 @@ class Updater:
             return []
         if self._options.request is not None:  # a budget has measured the dense update
             return []
-        own = {weight for module in model.tree.of_kind(nn.Embedding) for weight in module.parameters(recurse=False)}
-        tables = [table for table in own if table.grad is not None and table.numel() >= used_rows.MIN_ELEMENTS]
+        weights = {weight for module in model.tree.of_kind(nn.Embedding) for weight in module.parameters(recurse=False)}
+        tables = [table for table in weights if table.grad is not None and table.numel() >= used_rows.MIN_ELEMENTS]
         return used_rows.find_used_rows(self._optimizer, tables)

@@ -55,10 +55,10 @@ class UsedRowsOfTable(NamedTuple):
         copied.grad = self._select(self.table.grad)
         state = self.optimizer.state[self.table]
         num_steps = float(state.get("step", 0))
-        of_copy = {name: self._select(value) if name in _MOMENTS else value for name, value in state.items()}
+        copied_state = {name: self._select(value) if name in _MOMENTS else value for name, value in state.items()}
         has_finished = False
         try:
-            self.optimizer.state[copied] = of_copy
+            self.optimizer.state[copied] = copied_state
             self.group["params"][self.position] = copied
             yield
             has_finished = True
@@ -67,14 +67,14 @@ class UsedRowsOfTable(NamedTuple):
             self.optimizer.state.pop(copied, None)
             # After an error, the counter shows whether the step ran. It cannot decide alone, since it is a float32 and
             # stops growing at 2**24.
-            if has_finished or float(of_copy.get("step", 0)) > num_steps:
-                self._write_back(copied, of_copy)
+            if has_finished or float(copied_state.get("step", 0)) > num_steps:
+                self._write_back(copied, copied_state)
 
     def _select(self, tensor: Tensor) -> Tensor:
         return tensor.index_select(0, self.rows)
 
     @torch.no_grad()
-    def _write_back(self, copied: nn.Parameter, of_copy: dict[str, Any]) -> None:
+    def _write_back(self, copied: nn.Parameter, copied_state: dict[str, Any]) -> None:
         assert self.table.grad is not None
         assert copied.grad is not None
         if decay := self.group["lr"] * self.group["weight_decay"]:
@@ -82,7 +82,7 @@ class UsedRowsOfTable(NamedTuple):
         self.table.index_copy_(0, self.rows, copied)
         self.table.grad.index_copy_(0, self.rows, copied.grad)  # ``after_update`` may read the clipped gradient
         state = self.optimizer.state[self.table]
-        for name, value in of_copy.items():
+        for name, value in copied_state.items():
             if name not in state:
                 state[name] = resizable_zeros_like(self.table) if name in _MOMENTS else value
             if name in _MOMENTS:
