@@ -23,10 +23,11 @@ from wavelet._version import __version__
 if TYPE_CHECKING:
     from wavelet import exchange, testing
     from wavelet.checkpoints import CheckpointError, Checkpoints
-    from wavelet.engine import Wavelet
+    from wavelet.engine import Evaluator, Wavelet
     from wavelet.engine.common.step import LostBatchError, Step
     from wavelet.engine.measure import profile
     from wavelet.exchange import ExchangeError
+    from wavelet.integrations.launcher.patch import patch
     from wavelet.jobs.balanced import BalancedBatches
     from wavelet.jobs.job import Job
     from wavelet.jobs.position import LoaderPosition
@@ -45,6 +46,7 @@ __all__ = [
     "CheckpointWarning",
     "Checkpoints",
     "DataWarning",
+    "Evaluator",
     "ExchangeError",
     "ExchangeWarning",
     "Job",
@@ -63,6 +65,7 @@ __all__ = [
     "WaveletWarning",
     "__version__",
     "exchange",
+    "patch",
     "plan",
     "profile",
     "testing",
@@ -75,6 +78,7 @@ export_lazily(
     BudgetError="waves.memory.plan:BudgetError",
     CheckpointError="checkpoints:CheckpointError",
     Checkpoints="checkpoints:Checkpoints",
+    Evaluator="engine:Evaluator",
     ExchangeError="exchange:ExchangeError",
     Job="jobs.job:Job",
     LoaderPosition="jobs.position:LoaderPosition",
@@ -85,6 +89,9 @@ export_lazily(
     Schedule="waves.schedules:Schedule",
     Step="engine.common.step:Step",
     Wavelet="engine:Wavelet",
+    load_ipython_extension="integrations.launcher.patch:load_ipython_extension",
+    patch="integrations.launcher.patch:patch",
     plan="waves.memory.plan:make_plan",
     profile="engine.measure:profile",
+    unload_ipython_extension="integrations.launcher.patch:unload_ipython_extension",
 )

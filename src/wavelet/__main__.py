@@ -5,6 +5,11 @@ import sys
 
 def main() -> None:
     """Run the command line and exit with its code."""
+    if sys.argv[1:2] == ["run"]:
+        from wavelet.integrations.launcher.command import launch
+
+        launch(sys.argv[2:])
+        return
     try:
         import rich  # noqa: F401
         import typer  # noqa: F401

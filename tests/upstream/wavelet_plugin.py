@@ -20,6 +20,7 @@ import numpy
 import pytest
 import torch
 
+import wavelet
 from wavelet.integrations.schedule_log import ScheduleLog
 from wavelet.testing import as_large_model
 from wavelet.waves.checks import rehearsal
@@ -37,25 +38,6 @@ REMOVED_FROM_TRL = {
     "trl.import_utils": {"is_harbor_available", "is_joblib_available"},
     "trl.trainer.sft_trainer": {"_chunked_cross_entropy_loss", "_patch_chunked_ce_lm_head", "dft_loss"},
 }
-
-
-def turn_on(suite):
-    """Return a context in which the suite's trainers use Wavelet."""
-    if suite != "lightning":
-        from wavelet.integrations.transformers import patch_trainers
-
-        return patch_trainers()
-
-    from lightning.pytorch.strategies import SingleDeviceStrategy
-    from lightning.pytorch.trainer.connectors.accelerator_connector import _AcceleratorConnector
-
-    from wavelet.integrations.lightning import WaveletStrategy
-
-    def choose(connector, plain_choice=_AcceleratorConnector._choose_strategy):
-        strategy = plain_choice(connector)
-        return WaveletStrategy() if type(strategy) is SingleDeviceStrategy else strategy
-
-    return mock.patch.object(_AcceleratorConnector, "_choose_strategy", choose)
 
 
 def skip_before_network(event, arguments):
@@ -203,6 +185,6 @@ def pytest_configure(config):
     config.pluginmanager.register(outcomes)
     stack.enter_context(outcomes.counting())
     if mode != "off":
-        stack.enter_context(turn_on(suite))
+        stack.enter_context(wavelet.patch())
     if mode == "large":
         stack.enter_context(as_large_model())

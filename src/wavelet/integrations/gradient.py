@@ -17,6 +17,7 @@ from wavelet.devices import map_tensors, tensors_in
 from wavelet.engine import Wavelet
 from wavelet.engine.common.runtime import Runtime
 from wavelet.engine.common.step import FinishedStep, Step
+from wavelet.engine.synchronous.effects.guard import guard_of, once_for_each_batch
 from wavelet.exchange import AllReduce
 from wavelet.exchange.tensor_parallel import is_tensor_parallel
 from wavelet.integrations.recording import Recording
@@ -98,9 +99,11 @@ class ToolGradient:
         model, optimizer, options: for the engine.
         stack: undoes its changes to the optimizer.
         locate: says where the user's own function is, whose state the engine restores after its extra calls.
+        is_unedited: whether that function was written without Wavelet in mind, so that no effect of it may repeat.
 
     Attributes:
         is_forced: whether the user has asked for microbatches even if the check fails.
+        guard: what keeps those effects from repeating, or None.
     """
 
     def __init__(
@@ -110,6 +113,8 @@ class ToolGradient:
         options: dict[str, Any],
         stack: ExitStack,
         locate: Callable[[], UserCode],
+        *,
+        is_unedited: bool = False,
     ) -> None:
         options = dict(options)
         if split := options.get("split"):
@@ -122,7 +127,11 @@ class ToolGradient:
             )
         # Only budgets and strategies look at the optimizer. Without them it may be of any kind.
         needs_optimizer = not is_averaged or options.get("budget") or options.get("plan")
-        self.engine = Wavelet(model, optimizer if needs_optimizer else None, WrappedLoss(self._loss, locate), **options)
+        loss = WrappedLoss(self._loss, locate)
+        if is_unedited:
+            loss = once_for_each_batch(loss)
+        self.guard = guard_of(loss)
+        self.engine = Wavelet(model, optimizer if needs_optimizer else None, loss, **options)
         self.is_forced = options.get("microbatches") not in (None, "auto", 1)
         self._is_synchronized = False
         self._calls: dict[int, RecordedBatch] = {}  # by the number of the batch

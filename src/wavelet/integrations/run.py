@@ -37,16 +37,28 @@ class Run:
         optimizer: the one whose state the tool saves.
         options: for the engine.
         start: makes an engine from options, and puts its changes to the tool on the stack.
+        is_saved: whether the engine's state goes into checkpoints and comes back from them.
     """
 
     def __init__(
-        self, optimizer: Optimizer, options: dict[str, Any], start: Callable[[dict[str, Any], ExitStack], Wavelet]
+        self,
+        optimizer: Optimizer,
+        options: dict[str, Any],
+        start: Callable[[dict[str, Any], ExitStack], Wavelet],
+        *,
+        is_saved: bool = True,
     ) -> None:
         self.optimizer, self._options, self._start = optimizer, options, start
         self._changes, self._hooks = ExitStack(), ExitStack()
         self._loading: dict[str, Any] | None = None
         self._is_saving = False
-        self.engine = start(options, self._changes)
+        try:
+            self.engine = start(options, self._changes)
+        except BaseException:
+            self._changes.close()
+            raise
+        if not is_saved:
+            return
         with suppress(AttributeError):  # a wrapper that skips Optimizer.__init__ has no hooks
             self._hooks.enter_context(optimizer.register_state_dict_post_hook(self._add_state))
             self._hooks.enter_context(optimizer.register_load_state_dict_pre_hook(self._take_state))

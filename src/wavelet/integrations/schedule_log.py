@@ -3,30 +3,32 @@
 from __future__ import annotations
 
 import logging
-import re
 import sys
-from collections.abc import Hashable
+from collections.abc import Hashable, Mapping
+from typing import TYPE_CHECKING, Any
 
-import torch.distributed as dist
+from wavelet._utils.text.warnings import BudgetWarning, warn
+from wavelet.integrations.summary import NUMBER, SUMMARY, Activity, is_first_rank
 
-from wavelet.waves.schedules import Schedule
+if TYPE_CHECKING:  # the launcher imports this file before the script imports torch
+    from wavelet.waves.schedules import Schedule
 
 logger = logging.getLogger("wavelet")
 
 NUM_BATCHES_TO_REPEAT = 20
 """How long an earlier schedule must be back before it is logged again, so that alternating ones fill no log."""
 
-_NUMBER = re.compile(r"\d[\d.,]*(e[+-]?\d+)?")
-
 
 class ScheduleLog:
-    """Logs a line when the schedule is chosen or changes.
+    """Logs a line when the schedule is chosen or changes, and counts each batch for the launcher's summary.
 
     Attributes:
+        activity: what the batches count as.
         last: the schedule of the last batch, or None before the first.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, activity: Activity = "training") -> None:
+        self.activity: Activity = activity
         self.last: Schedule | None = None
         self._seen: set[Hashable] = set()
         self._logged: Hashable = None
@@ -36,6 +38,7 @@ class ScheduleLog:
         """Take note of the schedule that a batch has just run."""
         if schedule.name == "undecided":
             return
+        SUMMARY.count(self.activity, schedule)
         kind = _kind(schedule)
         if self.last is None or kind != _kind(self.last):
             self._num_batches_alike = 0
@@ -49,16 +52,21 @@ class ScheduleLog:
             self._logged = kind
             _log(schedule)
 
+    def note_obstacle(self, obstacle: str, options: Mapping[str, Any]) -> None:
+        """Take note that an unedited script runs as it is. Only the loss of its budget cannot wait for the summary."""
+        SUMMARY.note_obstacle(self.activity, obstacle)
+        if options.get("budget") and self.activity == "training":
+            warn(f"the budget does not hold, since Wavelet cannot run with {obstacle}.", BudgetWarning)
+
 
 def _kind(schedule: Schedule) -> Hashable:
     """What makes a schedule a different one. Shares, measured errors and audits vary from batch to batch."""
-    return schedule.name, schedule.microbatches, schedule.waves, schedule.trimmed, _NUMBER.sub("", schedule.reason)
+    return schedule.name, schedule.microbatches, schedule.waves, schedule.trimmed, NUMBER.sub("", schedule.reason)
 
 
 def _log(schedule: Schedule) -> None:
-    is_first_rank = not (dist.is_available() and dist.is_initialized()) or dist.get_rank() == 0
     is_silenced = logger.level > logging.INFO
-    if is_silenced or not is_first_rank:
+    if is_silenced or not is_first_rank():
         return
     if logger.isEnabledFor(logging.INFO) and logger.hasHandlers():
         if schedule.name == "asynchronous":  # the synchronous engine has logged its schedule there itself

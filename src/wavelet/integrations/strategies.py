@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import warnings
+from abc import ABC
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from datetime import timedelta
@@ -25,10 +26,11 @@ from wavelet.integrations.run import NAME, Run
 from wavelet.integrations.schedule_log import ScheduleLog
 from wavelet.integrations.tools import (
     check_options,
+    failure_to_start,
     options_needing_engine,
     replaced,
+    report_obstacle,
     rule_of,
-    stand_aside,
     with_trainable_parameter,
 )
 from wavelet.waves.schedules import Schedule
@@ -36,7 +38,7 @@ from wavelet.waves.schedules import Schedule
 if TYPE_CHECKING:
     from lightning.pytorch.strategies import Strategy
 else:
-    Strategy = object
+    Strategy = ABC  # the base of Lightning's own, without which the launcher could not change an instance's class
 
 _TOLD = {
     "compile": "compile parts of the module, as self.net = torch.compile(self.net)",
@@ -63,13 +65,19 @@ class _Mixin(Strategy):
     def __init__(self, *args: Any, **options: Any) -> None:
         own = {name: options.pop(name) for name, value in list(options.items()) if self._is_strategys(name, value)}
         super().__init__(*args, **own)
-        self._options = check_options(options, _TOLD)
+        self._set_up_wavelet(check_options(options, _TOLD))
+
+    declare_options(__init__, without={*_TOLD, "fused"})
+
+    def _set_up_wavelet(self, options: dict[str, Any], *, is_unedited: bool = False) -> None:
+        """The launcher calls this in place of the constructor, and afterwards removes the attributes that it adds."""
+        self.engine = None
+        self._options = options
+        self._is_unedited = is_unedited
         self._run: Run | None = None
         self._steps: LightningSteps | AsynchronousLightningSteps | None = None
         self._schedule_log = ScheduleLog()
         self._seed: int | None = None  # with which fit() has begun
-
-    declare_options(__init__, without={*_TOLD, "fused"})
 
     def __getstate__(self) -> dict[str, Any]:
         """A copy has no engine until its own ``fit()``, and no step that belongs to the engine's waves."""
@@ -89,11 +97,8 @@ class _Mixin(Strategy):
         self._schedule_log = ScheduleLog()
         self._seed = torch.initial_seed()
         super().setup_optimizers(trainer)
-        if obstacle := self._obstacle():
-            stand_aside(self._options, obstacle)
-        else:
-            options = with_timeout(self._options, getattr(self, "_timeout", None))
-            self._run = Run(self.optimizers[0], options, self._start)
+        if obstacle := self._obstacle() or self._start_run():
+            report_obstacle(obstacle, self._options, self._schedule_log, is_unedited=self._is_unedited)
 
     def optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:
         """Also save the seed from which the random state descends."""
@@ -104,6 +109,9 @@ class _Mixin(Strategy):
 
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
         """Also load the engine's state. That includes the random state, unless the script has set another seed."""
+        if self._is_unedited:
+            super().load_optimizer_state_dict(checkpoint)
+            return
         if any(map(self._has_other_seed_than, checkpoint["optimizer_states"])):
             with self._isolate_rng():
                 super().load_optimizer_state_dict(checkpoint)
@@ -176,6 +184,8 @@ class _Mixin(Strategy):
         if not (has_users_method(self, "backward") or has_users_method(self.precision_plugin, "backward")):
             return ""
         obstacle = "a strategy or a precision plugin that overrides backward()"
+        if self._is_unedited:
+            return obstacle
         if needed := options_needing_engine(self._options):  # an override that only watches must keep working
             warnings.warn(
                 f"with {needed[0]}=, Wavelet computes the gradient in training_step, so {obstacle} can neither skip "
@@ -185,11 +195,24 @@ class _Mixin(Strategy):
             return ""
         return obstacle
 
+    def _start_run(self) -> str:
+        """Start the engine. If that fails in an unedited script, return the obstacle."""
+        try:
+            options = with_timeout(self._options, getattr(self, "_timeout", None))
+            # The engine's state includes the random state, which Lightning by itself does not restore.
+            self._run = Run(self.optimizers[0], options, self._start, is_saved=not self._is_unedited)
+        except Exception as error:
+            if not self._is_unedited:
+                raise
+            self._end()
+            return failure_to_start(error)
+        return ""
+
     def _start(self, options: dict[str, Any], stack: ExitStack) -> Wavelet:
         module = self.lightning_module
         with with_trainable_parameter(module):
             if rule_of(options) == "synchronous":
-                self._steps = LightningSteps(module, options, self._is_overridden, stack)
+                self._steps = LightningSteps(module, options, self._is_overridden, stack, is_unedited=self._is_unedited)
             else:
                 self._steps = AsynchronousLightningSteps(module, options, self._is_overridden)
         self.engine = self._steps.engine
@@ -205,11 +228,12 @@ class SingleDeviceMixin(_Mixin):
     """For ``SingleDeviceStrategy``."""
 
     parallel_devices: list[torch.device] | None = None  # the Trainer fills in its choice
+    _root_device: torch.device  # the strategy's, which is the CPU unless Lightning has made the strategy itself
 
     @property
     def root_device(self) -> torch.device:
         """The device that the Trainer has chosen."""
-        return self.parallel_devices[0] if self.parallel_devices else torch.device("cpu")
+        return self.parallel_devices[0] if self.parallel_devices else self._root_device
 
 
 class DDPMixin(_Mixin):
@@ -268,6 +292,12 @@ class DDPMixin(_Mixin):
     def _obstacle(self) -> str:
         has_hook = self._ddp_comm_hook is not None or self._ddp_comm_state is not None
         return super()._obstacle() or obstacle_in(self._ddp_kwargs, self.lightning_module, has_hook=has_hook)
+
+    def _start_run(self) -> str:
+        obstacle = super()._start_run()
+        if obstacle:  # `configure_ddp` has counted on the engine
+            super().configure_ddp()
+        return obstacle
 
     def _start(self, options: dict[str, Any], stack: ExitStack) -> Wavelet:
         self._buffers = Buffers(self.lightning_module, self._ddp_kwargs)

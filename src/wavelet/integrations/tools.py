@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from wavelet._utils._torch.collectives import has_other_ranks
 from wavelet.engine import Wavelet
 from wavelet.engine.asynchronous.runtime import ReplicaRuntime
+from wavelet.integrations.schedule_log import ScheduleLog
 
 
 def check_options(options: Mapping[str, Any], told: Mapping[str, str]) -> dict[str, Any]:
@@ -67,6 +68,19 @@ def stand_aside(options: Mapping[str, Any], obstacle: str) -> None:
     if needed := options_needing_engine(options):
         raise ValueError(f"{needed[0]}= cannot be combined with {obstacle}: leave one of them out.")
     warnings.warn(f"Wavelet cannot run the backward with {obstacle}, so training runs without it.", stacklevel=3)
+
+
+def report_obstacle(obstacle: str, options: Mapping[str, Any], log: ScheduleLog, *, is_unedited: bool) -> None:
+    """Say that a trainer runs without an engine. That is never an error in a script that the launcher has patched."""
+    if not is_unedited:
+        stand_aside(options, obstacle)
+    log.note_obstacle(obstacle, options)
+
+
+def failure_to_start(error: Exception) -> str:
+    """Return the obstacle for an error that an engine has raised at its start."""
+    first_line = str(error).partition("\n")[0].rstrip(".")
+    return f"this setup, for which its engine raised {type(error).__name__} ({first_line})"
 
 
 def obstacle_of(accelerator: Any) -> str:

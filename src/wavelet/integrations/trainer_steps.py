@@ -23,6 +23,7 @@ from wavelet.integrations import trl
 from wavelet.integrations.ddp import Buffers
 from wavelet.integrations.gradient import Compute, ToolGradient
 from wavelet.integrations.recording import Recording
+from wavelet.integrations.summary import SUMMARY
 from wavelet.integrations.tools import has_gradients, replaced, scale_of
 from wavelet.waves.checks.user_code import UserCode
 from wavelet.waves.schedules import Schedule
@@ -114,7 +115,14 @@ class TrainerSteps:
         self, trainer: Any, optimizer: Optimizer, options: dict[str, Any], buffers: Buffers, stack: ExitStack
     ) -> None:
         self._trainer = trainer
-        self._gradient = ToolGradient(trainer.model, optimizer, _defaults(trainer, options), stack, self._user_code)
+        self._gradient = ToolGradient(
+            trainer.model,
+            optimizer,
+            _defaults(trainer, options),
+            stack,
+            self._user_code,
+            is_unedited=trainer._is_unedited,
+        )
         self.engine, self._buffers = self._gradient.engine, buffers
         self._plain_step, self._plain_loss = trainer.training_step, trainer.compute_loss
         self._plain_backward = trainer.accelerator.backward
@@ -157,7 +165,10 @@ class TrainerSteps:
         option = self._bounding_option
         reason, remedy = _OWN_STEP if is_original(self._plain_backward, "accelerate") else _WRAPPED_BACKWARD
         if is_only_one and option:
-            raise ValueError(f"{option}= cannot hold, because {reason}: {remedy}.")
+            message = f"{option}= cannot hold, because {reason}: {remedy}."
+            if not self._trainer._is_unedited:
+                raise ValueError(message)
+            self._warn_once(message, BudgetWarning)
         if is_only_one:
             self._trainer._schedule_log.note(Schedule("serial", reason=reason))
             self._warn_once(f"{reason}, so nothing is gained: {remedy}.", ScheduleWarning)
@@ -231,6 +242,9 @@ class TrainerSteps:
             scales=[batch.scale for batch in batches],
             sync=sync,
         )
+        for computed in results[:-1]:  # the caller notes the last one
+            assert computed.step.schedule is not None
+            SUMMARY.count("training", computed.step.schedule)
         losses = []
         for batch, computed in zip(batches, results, strict=True):
             trl.merge_metrics(self._trainer, computed.recordings, batch.metrics)

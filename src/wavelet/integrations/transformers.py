@@ -18,11 +18,12 @@ from wavelet.integrations.run import Run
 from wavelet.integrations.schedule_log import ScheduleLog
 from wavelet.integrations.tools import (
     check_options,
+    failure_to_start,
     num_labels,
     obstacle_of,
     replaced,
+    report_obstacle,
     rule_of,
-    stand_aside,
     with_trainable_parameter,
 )
 from wavelet.waves.schedules import Schedule
@@ -71,7 +72,9 @@ class WaveletMixin:
         self._set_up_wavelet(check_options(wavelet_options or {}, _TOLD))
         super().__init__(*args, **kwargs)
 
-    def _set_up_wavelet(self, options: dict[str, Any]) -> None:
+    def _set_up_wavelet(self, options: dict[str, Any], *, is_unedited: bool = False) -> None:
+        """A patch calls this in place of the constructor, and afterwards removes the attributes that it adds."""
+        self._is_unedited = is_unedited
         self.engine = None
         self._wavelet_options = options
         self._wavelet_run: Run | None = None
@@ -91,25 +94,42 @@ class WaveletMixin:
     def _train_with_engine(self, plain_train: Callable[[], Any], schedule_log: ScheduleLog) -> Any:
         self._schedule_log = schedule_log
         if obstacle := _obstacle(self):
-            stand_aside(self._wavelet_options, obstacle)
+            self._stand_aside(obstacle)
             return plain_train()
         prepare = self.accelerator.prepare_model
+        stands_for_ddp = False
+
+        def follow_optimizer() -> None:
+            nonlocal obstacle
+            if obstacle:
+                return
+            try:
+                self._follow_optimizer()
+            except Exception as error:
+                if not self._is_unedited or stands_for_ddp:  # nothing else would synchronize the ranks
+                    raise
+                self._end_engine()
+                obstacle = failure_to_start(error)
+                self._stand_aside(obstacle)
 
         def create_and_start(create: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
             self._end_engine()  # of an attempt that has run out of memory
             created = create(*args, **kwargs)
-            self._follow_optimizer()
+            follow_optimizer()
             return created
 
         def without_ddp(model: nn.Module, device_placement: bool | None = None, evaluation_mode: bool = False) -> Any:
+            nonlocal stands_for_ddp
             if model is not self.model or evaluation_mode:  # others keep theirs
                 return prepare(model, device_placement, evaluation_mode)
-            self._follow_optimizer()
+            follow_optimizer()
             if self.engine is None:
-                stand_aside(self._wavelet_options, "a trainer that prepares its model before it has an optimizer")
+                if not obstacle:
+                    self._stand_aside("a trainer that prepares its model before it has an optimizer")
                 changes.close()
                 return prepare(model, device_placement, False)
             if self.accelerator.num_processes > 1:
+                stands_for_ddp = True
                 changes.callback(self._forget_preparation, model)
             return prepare(model, device_placement, True)
 
@@ -125,6 +145,9 @@ class WaveletMixin:
             raise
         self._end_engine()
         return output
+
+    def _stand_aside(self, obstacle: str) -> None:
+        report_obstacle(obstacle, self._wavelet_options, self._schedule_log, is_unedited=self._is_unedited)
 
     def _follow_optimizer(self) -> None:
         """Start an engine for the Trainer's optimizer, unless there is none or it has its engine."""

@@ -39,7 +39,7 @@ MUTANTS = [
     Mutant("reach-scheduler-rate", REACH, "self._add_settings(named)", "pass", SCHEDULER),
     Mutant(
         "reach-operator-methods",
-        REACH,
+        "waves/checks/special_methods.py",
         "_OPERATOR_METHODS | {",
         "{",
         f"{FOUND}::test_an_operator_method_changes_its_object_once_for_each_batch[ior]",
@@ -196,7 +196,7 @@ MUTANTS = [
     ),
     Mutant(
         "reach-thread-local",
-        REACH,
+        "waves/checks/held.py",
         "threading.local if issubclass(kind, threading.local) else object",
         "object",
         f"{FURTHER}[rare_holders]",

@@ -32,8 +32,9 @@ from wavelet._utils._torch.autograd import next_hook_number, remove_users_hooks
 from wavelet._utils._torch.interception import without_modes
 from wavelet._utils._torch.tensors import storage_id
 from wavelet.waves.checks import places
+from wavelet.waves.checks.held import UNSET, own_attributes
 from wavelet.waves.checks.places import Place
-from wavelet.waves.checks.reach import FLAT_ARRAYS, UNSET, Named, Owner, Reach, own_attributes
+from wavelet.waves.checks.reach import FLAT_ARRAYS, Named, Owner, Reach
 from wavelet.waves.drains import follow_drains
 from wavelet.waves.module_contents import Withheld, are_identical, is_same
 from wavelet.waves.module_tree import ModuleTree
@@ -128,7 +129,11 @@ class LossState:
 
 def iterator_reached_by(loss: Any, model: nn.Module | ModuleTree) -> str:
     """Return the name of an iterator that cannot be rewound, or an empty string. One of the user's own class can."""
-    reach = Reach(loss, ModuleTree.of(model))
+    return iterator_in(Reach(loss, ModuleTree.of(model)))
+
+
+def iterator_in(reach: Reach) -> str:
+    """Return the name of a reached iterator that cannot be rewound, or an empty string."""
     for name, value in reach.values:
         kind = type(value)
         if issubclass(kind, Iterator) and not issubclass(kind, _NO_SOURCES_OF_DATA) and not reach.users.define(kind):

@@ -8,7 +8,7 @@
 4. A library's object reaches only the attributes that code names right after it, as in ``self.args.weight``, since
    restoring a part of a logger or of a queue would break it. One that holds only values reaches all of those.
 5. The functions that are running, such as the script's ``train``, are not part of the loss, even if it calls
-   ``model.train()``.
+   ``model.train()``. A decorator of the loss is, even if it also surrounds one of those.
 6. Code names no layer of a list. So the user's classes of layers are reached wherever they are, and so is each layer
    that holds more than a `Snapshot` restores. Following all layers would slow every batch.
 7. Containers are opened from the smallest to the largest, as long as `MAX_ITEMS` allows. The others are data.
@@ -30,17 +30,8 @@ import threading
 import traceback
 from collections import ChainMap, UserDict, UserList, deque
 from collections.abc import Iterable, Iterator, Mapping
-from functools import partial
 from itertools import islice
-from types import (
-    BuiltinMethodType,
-    CellType,
-    FunctionType,
-    MemberDescriptorType,
-    MethodType,
-    ModuleType,
-    SimpleNamespace,
-)
+from types import CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
 import numpy
@@ -49,6 +40,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from wavelet._utils._torch.modules import child_table, parameter_table
+from wavelet.waves.checks.held import UNSET, contents_of, dict_of, own_attributes, parts_of_callable
+from wavelet.waves.checks.special_methods import CALLED_WITHOUT_NAME, has_operator_that_computes_names
 from wavelet.waves.checks.user_code import (
     AllAttributeNames,
     AttributeNames,
@@ -59,12 +52,12 @@ from wavelet.waves.checks.user_code import (
 )
 from wavelet.waves.module_tree import ModuleTree
 
+__all__ = ["UNSET", "Named", "Owner", "Reach", "contents_of", "dict_of", "own_attributes"]
+
 CONTAINERS = (dict, list, set, deque)
 """The containers that can be written."""
 FLAT_ARRAYS = (array.array, bytearray)
 """Those of the standard library, which can grow."""
-UNSET: Any = object()
-"""Stands for a variable or an attribute that has no value."""
 MAX_ITEMS = 2**17
 """How many items of containers a loss reaches in all. Copying and comparing them takes a few milliseconds."""
 
@@ -84,26 +77,6 @@ _HOLD_STATE = (*_ARRAYS_AND_GENERATORS, *FLAT_ARRAYS, *_NAMESPACES, *_WRAP_CONTA
 """What a layer's forward may change, and a `Snapshot` does not look into."""
 _SAMPLED_ITEMS, _SAMPLED_DEPTH = 4, 3
 """How much of a library's containers is looked at to tell whether they hold only values. Their items are all alike."""
-_BINARY_OPERATORS = (
-    *("add", "sub", "mul", "matmul", "truediv", "floordiv", "mod", "divmod", "pow"),
-    *("lshift", "rshift", "and", "or", "xor"),
-)
-_OPERATOR_METHODS = frozenset(
-    {
-        *(f"__{form}{operator}__" for operator in _BINARY_OPERATORS for form in ("", "r", "i")),
-        *("__neg__", "__pos__", "__abs__", "__invert__", "__lt__", "__le__", "__gt__", "__ge__", "__eq__", "__ne__"),
-        *("__getitem__", "__setitem__", "__delitem__", "__missing__", "__contains__"),
-    }
-)
-_CALLED_WITHOUT_NAME = _OPERATOR_METHODS | {
-    *("forward", "__call__", "__enter__", "__exit__", "__len__", "__iter__", "__reversed__", "__next__"),
-    *("__getattr__", "__getattribute__", "__setattr__", "__delattr__", "__get__", "__set__", "__delete__"),
-    *("__bool__", "__int__", "__index__", "__float__", "__complex__", "__array__"),
-    *("__round__", "__trunc__", "__floor__", "__ceil__"),
-}
-"""The methods that code runs without naming them. Those that make, copy or print an object would name all it holds."""
-_COMPUTE_NAMES = frozenset({"getattr", "setattr", "delattr", "vars", "__dict__", "__setattr__"})
-"""With these an operator method turns its argument into the name of an attribute."""
 _ALL_ATTRIBUTES = AllAttributeNames()
 _LIGHTNING_SCHEDULERS = frozenset({"lr_schedulers", "lr_scheduler_configs"})
 _LIGHTNING_OPTIMIZERS = frozenset({"optimizers", "param_groups"})
@@ -157,7 +130,8 @@ class Reach:
         self._code = code
         self._tree = tree
         self._running = {frame.f_code for frame, _ in traceback.walk_stack(sys._getframe())}
-        self._names = CodeNames(attributes=AttributeNames({*_CALLED_WITHOUT_NAME}))
+        self._running.difference_update(_decorator_of(code.function))
+        self._names = CodeNames(attributes=AttributeNames({*CALLED_WITHOUT_NAME}))
         self._seen: dict[int, Any] = {}  # holding the values keeps their ids unique
         self._is_users: dict[int, bool] = {}  # by the id of a class
         self._computes_names: dict[int, bool] = {}  # likewise, whether rule 9 applies
@@ -174,6 +148,11 @@ class Reach:
                 self._follow_new_names()
             else:
                 self._open(heapq.heappop(self._unopened)[-1])
+
+    @property
+    def names(self) -> CodeNames:
+        """All that the reached code names."""
+        return self._names
 
     def named_among(self, attributes: Mapping[str, Any]) -> set[str]:
         """Return those of an object's attributes that any reached code names."""
@@ -229,7 +208,7 @@ class Reach:
             self._add_owner(named)
             if id(kind) not in self._seen:
                 self._pending.extend(_classes_of(kind))
-        elif parts := _parts_of_callable(value):
+        elif parts := parts_of_callable(value):
             self._pending.extend(Named("self" if kind is MethodType else name, part) for part in parts)
         elif issubclass(kind, Tensor):
             self.owners.append(Owner(*named, self._names.assigned))
@@ -253,7 +232,7 @@ class Reach:
             return False
         if id(kind) not in self._computes_names:
             users_bases = filter(self._is_users_class, kind.__mro__)
-            self._computes_names[id(kind)] = any(map(_has_operator_that_computes_names, users_bases))
+            self._computes_names[id(kind)] = any(map(has_operator_that_computes_names, users_bases))
         return self._computes_names[id(kind)] or self._is_scheduler(value)
 
     def _is_scheduler(self, value: Any) -> bool:
@@ -375,52 +354,12 @@ class Reach:
                 self._pending.append(Named(f"{name}[{key!r}]" if type(key) in _SCALARS else f"{name}[...]", item))
 
 
-def contents_of(cell: CellType) -> Any:
-    """Return the value of a closure's variable, or `UNSET`."""
-    try:
-        return cell.cell_contents
-    except ValueError:
-        return UNSET
-
-
-def dict_of(owner: Any) -> Any:
-    """Return its ``__dict__`` without running the user's ``__getattribute__``."""
-    kind = type(owner)
-    if issubclass(kind, type):
-        return type.__getattribute__(owner, "__dict__")
-    base = threading.local if issubclass(kind, threading.local) else object
-    return base.__getattribute__(owner, "__dict__")
-
-
-def own_attributes(owner: Any) -> Mapping[str, Any]:
-    """Return what an object itself holds under names, in slots too. No property runs, and it may be no copy."""
-    is_class = issubclass(type(owner), type)
-    try:
-        held: Mapping[str, Any] = dict_of(owner)
-    except AttributeError:
-        held = {}
-    if is_class or not hasattr(type(owner), "__slots__"):
-        return held
-    in_slots = {}
-    for kind in type(owner).__mro__:
-        for name, slot in vars(kind).items() if vars(kind).get("__slots__") else ():
-            if type(slot) is MemberDescriptorType and (value := _value_in(slot, owner)) is not UNSET:
-                in_slots[name] = value
-    return {**in_slots, **held}
-
-
-def _value_in(slot: MemberDescriptorType, owner: Any) -> Any:
-    try:
-        return slot.__get__(owner)
-    except AttributeError:
-        return UNSET
-
-
-def _has_operator_that_computes_names(kind: type) -> bool:
-    methods = (vars(kind)[name] for name in _OPERATOR_METHODS.intersection(vars(kind)))
-    return any(
-        _COMPUTE_NAMES.intersection(method.__code__.co_names) for method in methods if type(method) is FunctionType
-    )
+def _decorator_of(loss: Any) -> Iterator[CodeType]:
+    """Yield the code of the wrapper that a decorator has put around the loss, if there is one."""
+    function, *_ = parts_of_callable(loss) or (loss,)
+    is_wrapper = "__wrapped__" in own_attributes(loss) or "__wrapped__" in own_attributes(function)
+    if is_wrapper and type(function) is FunctionType:
+        yield function.__code__
 
 
 def _held_by_lightning(module: Any, attributes: set[str]) -> Iterator[Named]:
@@ -483,19 +422,3 @@ def _attributes_of_parameters(module: Named) -> Iterator[Named]:
     for name, parameter in parameter_table(module.value).items():
         if parameter is not None and vars(parameter):
             yield Named(f"{module.name}.{name}", vars(parameter))
-
-
-def _parts_of_callable(value: Any) -> tuple[Any, ...]:
-    """Return the function and the arguments that a method, a partial function or a descriptor holds."""
-    kind = type(value)
-    if kind is MethodType:
-        return value.__func__, value.__self__
-    if kind is BuiltinMethodType:  # such as ``losses.append``
-        return (value.__self__,)
-    if kind is partial:
-        return value.func, *value.args, *value.keywords.values()
-    if kind is property:
-        return value.fget, value.fset
-    if kind in (staticmethod, classmethod):
-        return (value.__func__,)
-    return ()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext
@@ -12,6 +13,7 @@ from torch import nn
 from wavelet._utils._torch.autograd import clear_cached_weights
 from wavelet._utils._torch.draws import noticing_other_threads
 from wavelet._utils._torch.parametrizations import without_setting_to_itself
+from wavelet._utils.attributes import replaced_attributes
 from wavelet._utils.phases import Phase, in_phase
 from wavelet._utils.text.warnings import without_recurring_warnings
 from wavelet.devices.device import Device, RandomState
@@ -19,6 +21,8 @@ from wavelet.devices.gradients import give_gradients, take_gradients
 from wavelet.waves.checks.large_data import reporting_writes
 from wavelet.waves.checks.loss_state import LossState
 from wavelet.waves.checks.module_changes import ModuleChanges
+
+_this_thread = threading.local()
 
 
 class SavedState(NamedTuple):
@@ -44,6 +48,7 @@ def rehearsal(
         gradients = take_gradients(parameters)
         try:
             with (
+                replaced_attributes(_this_thread, is_in_rehearsal=True),
                 without_recurring_warnings(),
                 without_setting_to_itself(),
                 modules.watching() if watches else nullcontext(),
@@ -54,6 +59,11 @@ def rehearsal(
             give_gradients(parameters, gradients)
             random_state.restore()
             clear_cached_weights()
+
+
+def is_in_rehearsal() -> bool:
+    """Whether this thread is inside a `rehearsal`."""
+    return getattr(_this_thread, "is_in_rehearsal", False)
 
 
 class CheckClock:

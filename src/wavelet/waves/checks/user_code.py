@@ -109,7 +109,12 @@ def is_installed(definition: type | ModuleType) -> bool:
     file = vars(module).get("__file__")
     if file is None:  # it is built in, or is a notebook
         return module.__name__ != "__main__"
-    return bool(file.startswith(_LIBRARY_FILES))
+    return is_library_file(file)
+
+
+def is_library_file(path: str) -> bool:
+    """Whether a source file belongs to the standard library or an installed package."""
+    return path.startswith(_LIBRARY_FILES)
 
 
 @dataclass

@@ -21,6 +21,7 @@ from wavelet.engine.common.options import Options
 from wavelet.engine.synchronous.choosing.choice import MAX_KINDS, BatchChoice, Shortcuts
 from wavelet.engine.synchronous.choosing.fast_paths import FastChoice, FastPaths, is_lasting
 from wavelet.engine.synchronous.context import BatchContext
+from wavelet.engine.synchronous.effects.guard import guard_of
 from wavelet.engine.synchronous.features.interface import AttemptFeature, SecondWave
 from wavelet.engine.synchronous.features.microbatches import Microbatches
 from wavelet.engine.synchronous.features.rewritten import RewrittenOperators
@@ -101,6 +102,7 @@ class Chooser:
         self._is_cpu = isinstance(device, Cpu)
         self._is_bounded = is_bounded
         self._shortcuts: Shortcuts = first._shortcuts if first else Shortcuts()
+        self._guard = guard_of(options.loss)
         self._has_warned_of_calls = False
         self._has_warned_of_16_bits = False
         self._feature_verdicts: dict[type[AttemptFeature], ByKind[Any]] = (
@@ -124,9 +126,11 @@ class Chooser:
 
     def shortcut(self, context: BatchContext) -> BatchChoice | None:
         """Return the plain loop's way if the batch needs no closer look."""
-        if not self._takes_shortcuts:
-            return None
-        refusal = TOO_SMALL if self.fast_paths.is_tiny(context) else self._plain_like_earlier(context)
+        refusal = None
+        if self._takes_shortcuts:
+            refusal = TOO_SMALL if self.fast_paths.is_tiny(context) else self._plain_like_earlier(context)
+        if self._guard is not None:
+            refusal = self._guard.begin_choice(context, refusal, has_budget=self._options.request is not None)
         return None if refusal is None else BatchChoice.shortcut(context.batch, refusal)
 
     def choose(self, context: BatchContext, retry: Retry, limit: CheckLimit | None = None) -> BatchChoice:
@@ -150,7 +154,10 @@ class Chooser:
         is_plain = not features and not retry.refusals
         if split.refusal and is_plain and _will_stay_whole(split, verdict) and is_lasting(fast.unskipped):
             self._shortcuts.add(context, split.refusal._replace(text=split.reason))
-        return BatchChoice(split, schedule, verdict, features, refusals=refusals)
+        choice = BatchChoice(split, schedule, verdict, features, refusals=refusals)
+        if self._guard is not None:
+            self._guard.end_choice(context, choice)
+        return choice
 
     def in_order(
         self, split: Split, schedule: Schedule, fast: FastPath | None, listed: Sequence[AttemptFeature] = ()
@@ -297,6 +304,8 @@ class Chooser:
             return _COMPILED
         if _has_too_many_kinds(context, self.verdicts):
             return _TOO_MANY_KINDS
+        if self._guard is not None and (refusal := self._guard.refusal(context)):
+            return refusal
         return self._against_repeated_calls()
 
     def counts(self, context: BatchContext, samples: int, targets: float | None) -> dict[str, float]:
@@ -365,7 +374,7 @@ class Chooser:
 
     def _against_repeated_calls(self) -> Refusal | None:
         """Return a refusal if a call of the loss cannot be undone, unless the options need several. Warn once."""
-        if name := iterator_reached_by(self._options.loss, self._model.tree):
+        if self._guard is None and (name := iterator_reached_by(self._options.loss, self._model.tree)):
             text = f"the loss uses the iterator {name!r}, which cannot be rewound"
             remedy = "Take its items outside the loss, and add them to the batch"
         elif self._model.need_for_one_call is not None:

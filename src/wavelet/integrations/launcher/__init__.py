@@ -1,0 +1,1 @@
+"""Turns Wavelet on from outside a script. Nothing here imports torch or a framework before the script trains."""

@@ -1,0 +1,55 @@
+"""``wavelet run``. It bypasses the other commands' program, which sets up streams, warnings and ranks for itself."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+from pathlib import Path
+
+from wavelet.integrations.launcher.patch import CommandPatch, options_for
+from wavelet.integrations.launcher.script import hide_launcher_in_traceback, run_module, run_script
+from wavelet.integrations.summary import SUMMARY
+
+
+def launch(arguments: Sequence[str]) -> None:
+    """Run the script that the arguments after ``run`` name. Whatever ends the script is raised from here."""
+    parser = _parser()
+    given = parser.parse_args(arguments)
+    words = given.script[1:] if given.script[:1] == ["--"] else given.script
+    if not words:
+        parser.error("name a script, or a module after -m")
+    target, *scripts_arguments = words
+    if not given.is_module and not Path(target).exists():
+        hint = ". Write wavelet run in place of python, and not before it" if target.startswith("python") else ""
+        parser.error(f"there is no file {target!r}{hint}")
+    try:
+        options = options_for(given.budget)
+    except ValueError as error:
+        parser.error(str(error))
+
+    CommandPatch(options, [f"--{name}={value}" for name, value in options.items()])
+    run = run_module if given.is_module else run_script
+    try:
+        run(target, scripts_arguments)
+    except SystemExit as end:
+        if end.code:
+            SUMMARY.note_failure()
+        raise
+    except BaseException:
+        SUMMARY.note_failure()
+        hide_launcher_in_traceback()
+        raise
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        "wavelet run",
+        usage="wavelet run [--budget BUDGET] (SCRIPT | -m MODULE) [ARGS ...]",
+        description="Run a script that uses the Trainer of transformers or Lightning with Wavelet, without any edit.",
+        epilog="On several ranks: torchrun --nproc-per-node 2 -m wavelet run train.py",
+        allow_abbrev=False,
+    )
+    parser.add_argument("--budget", help="Limit the memory of training: auto, a ratio such as 1.25x, or 2GiB.")
+    parser.add_argument("-m", dest="is_module", action="store_true", help="Run a module, as python -m does.")
+    parser.add_argument("script", nargs=argparse.REMAINDER, metavar="SCRIPT", help="It gets all that follows it.")
+    return parser

@@ -1,0 +1,80 @@
+"""``wavelet.patch()`` and ``%load_ext wavelet``, and the patch of ``wavelet run``."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from wavelet._utils.text.quantities import quantity
+from wavelet.integrations.launcher.strategies import restart_wrappers, strategy_wrappers
+from wavelet.integrations.launcher.trainers import trainer_wrappers
+from wavelet.integrations.launcher.wrapping import FrameworkPatch, Wrapper
+from wavelet.integrations.summary import SUMMARY
+
+_UNIT_OF_BYTES = re.compile("([KMGT]I?)?B")
+
+
+class ScriptPatch(FrameworkPatch):
+    """What `patch` returns. It has ``last_schedule`` and ``undo()``, which the end of a ``with`` block calls."""
+
+    def __init__(self, options: dict[str, Any], further_wrappers: Iterable[Wrapper] = ()) -> None:
+        super().__init__([*trainer_wrappers(), *strategy_wrappers(), *further_wrappers], options, is_unedited=True)
+        self._changes.enter_context(SUMMARY.counting())
+
+
+class CommandPatch(ScriptPatch):
+    """The patch of ``wavelet run``. Ranks that Lightning starts get the same ``flags``, which spell the options."""
+
+    def __init__(self, options: dict[str, Any], flags: Sequence[str]) -> None:
+        super().__init__(options, restart_wrappers(["-m", "wavelet", "run", *flags]))
+
+
+def patch(*, budget: str | int | None = None) -> ScriptPatch:
+    """Turn Wavelet on in every Trainer of transformers and of Lightning, as ``wavelet run`` does.
+
+    It imports neither framework, and may come before or after their imports. A further call replaces this one. With
+    several ranks, each must call it.
+
+    Args:
+        budget: A limit for the memory of training, such as ``"2GiB"``, as `wavelet.Wavelet` takes it.
+
+    Raises:
+        ValueError: The budget makes no sense.
+    """
+    command = CommandPatch.active()
+    return ScriptPatch((command.options if command else {}) | options_for(budget))
+
+
+def load_ipython_extension(_shell: object) -> None:
+    """Call `patch` for ``%load_ext wavelet``, unless the notebook has already done so."""
+    if ScriptPatch.active() is None:
+        patch()
+
+
+def unload_ipython_extension(_shell: object) -> None:
+    """Undo the patch for ``%unload_ext wavelet``. Print the summary now, since nobody sees a kernel's exit."""
+    if active := ScriptPatch.active():
+        active.undo()
+        SUMMARY.report()
+
+
+def options_for(budget: str | int | None) -> dict[str, Any]:
+    """Return the engine's options. A mistyped budget raises a ValueError now, and not after the script has loaded."""
+    if budget is None:
+        return {}
+    if not _is_budget(budget):
+        from wavelet.waves.memory.budget import Budget
+
+        Budget.of(budget)
+    return {"budget": budget}
+
+
+def _is_budget(budget: str | int) -> bool:
+    """Recognize the usual forms without the engine's parser, which would import torch before the script does."""
+    if not isinstance(budget, str):
+        return type(budget) is int and budget > 0
+    number, unit = quantity(budget) or (0, "")
+    is_ratio = unit == "x" and number >= 1
+    is_size = _UNIT_OF_BYTES.fullmatch(unit.upper()) is not None and number > 0
+    return budget == "auto" or is_ratio or is_size

@@ -1,0 +1,75 @@
+"""Running a script or a module in this process as ``python`` would: as ``__main__``, with its arguments and its path.
+
+``runpy.run_path`` would take ``__main__`` back when the script's last line has run, although threads and exit handlers
+may still pickle its classes.
+"""
+
+from __future__ import annotations
+
+import builtins
+import pkgutil
+import runpy
+import sys
+from collections.abc import Sequence
+from importlib.machinery import SourceFileLoader, SourcelessFileLoader
+from pathlib import Path
+from types import ModuleType, TracebackType
+from typing import Any
+
+_run_module_as_main = vars(runpy)["_run_module_as_main"]
+"""What the interpreter itself calls for ``-m``. Unlike ``run_module``, it runs in the existing ``__main__``."""
+
+
+def run_module(name: str, arguments: Sequence[str]) -> None:
+    """Do what ``python -m name arguments`` does."""
+    _become_main(["-m", *arguments], Path.cwd())
+    _run_module_as_main(name)
+
+
+def run_script(script: str, arguments: Sequence[str]) -> None:
+    """Do what ``python script arguments`` does, also for a folder or an archive with a ``__main__.py``."""
+    path = Path(script).absolute()
+    if pkgutil.get_importer(str(path)) is not None:
+        _become_main([script, *arguments], path)
+        if str(path) not in sys.path:
+            sys.path.insert(0, str(path))
+        _run_module_as_main("__main__", alter_argv=False)
+        return
+    namespace = _become_main([script, *arguments], path.resolve().parent)
+    is_compiled = path.suffix == ".pyc"
+    loader = (SourcelessFileLoader if is_compiled else SourceFileLoader)("__main__", str(path))
+    namespace.update(__file__=str(path), __cached__=None, __loader__=loader)
+    code = loader.get_code("__main__") if is_compiled else compile(path.read_bytes(), path, "exec", dont_inherit=True)
+    assert code is not None
+    exec(code, namespace)
+
+
+def hide_launcher_in_traceback() -> None:
+    """Let the traceback of the error that is ending the script begin where it would under ``python``.
+
+    The error itself goes on to the interpreter, which chooses the exit code, and dies of SIGINT after Ctrl-C.
+    """
+    scripts_hook = sys.excepthook
+
+    def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        sys.excepthook = scripts_hook
+        entry = trace
+        while entry is not None:
+            if entry.tb_frame.f_globals is globals():
+                trace = entry.tb_next
+            entry = entry.tb_next
+        scripts_hook(kind, error.with_traceback(trace), trace)
+
+    sys.excepthook = hook
+
+
+def _become_main(argv: list[str], folder: Path) -> dict[str, Any]:
+    """Return the namespace of a new ``__main__``. Its ``folder`` takes the launcher's place in ``sys.path``."""
+    sys.argv[:] = argv
+    if not (sys.flags.isolated or getattr(sys.flags, "safe_path", False)):  # with these, Python adds no folder
+        sys.path[0] = str(folder)
+    main = sys.modules["__main__"] = ModuleType("__main__")
+    if "__mp_main__" in sys.modules:  # the name under which spawned workers pickle the script's classes
+        sys.modules["__mp_main__"] = main
+    vars(main).update(__builtins__=builtins, __annotations__={})
+    return vars(main)

@@ -1,0 +1,23 @@
+"""`wavelet run` in the list of commands. The entry point runs it without this program, in ``integrations/launcher``."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import typer
+
+PASSES_ARGUMENTS_ON = {
+    "allow_extra_args": True,
+    "allow_interspersed_args": False,
+    "ignore_unknown_options": True,
+    "help_option_names": [],
+}
+"""The settings under which all arguments are left to the launcher's own parser."""
+
+
+def run(context: typer.Context) -> int:
+    """Run a script that uses the Trainer or Lightning with Wavelet, without any edit."""
+    sys.stdout.flush()
+    # Only a caller from Python comes here, whose process the script must not take over.
+    return subprocess.call([sys.executable, "-m", "wavelet", "run", *context.args])

@@ -1,0 +1,214 @@
+"""A guarded loss has the effects and the gradients of the plain loop, and keeps its gain if it has no effect."""
+
+import csv
+import importlib
+import logging
+import queue
+import socket
+import sys
+import warnings
+from contextlib import ExitStack, suppress
+from functools import cache
+from types import ModuleType
+
+import pytest
+import torch
+from torch import nn
+
+import wavelet
+from tests.support.logs import Log
+from tests.support.texts import Text, next_token, texts
+from wavelet.engine.synchronous.effects.guard import once_for_each_batch
+
+pytestmark = pytest.mark.usefixtures("large_models")
+NUM_BATCHES, LATE = 6, 4
+
+
+def printing(folder, stack, capsys):
+    return print, lambda: capsys.readouterr().out
+
+
+def catching_everything(folder, stack, capsys):
+    def effect(line):
+        with suppress(BaseException):
+            sys.stderr.write(f"{line}\n")
+
+    return effect, lambda: capsys.readouterr().err
+
+
+def logging_to_a_file(folder, stack, capsys):
+    logger, handler = logging.Logger("script"), logging.FileHandler(folder / "log")
+    logger.addHandler(handler)
+    stack.callback(handler.close)
+    return lambda line: logger.warning("%s", line), (folder / "log").read_text
+
+
+def opening_a_file(folder, stack, capsys):
+    def effect(line):
+        with (folder / "log").open("a") as file:
+            file.write(f"{line}\n")
+
+    return effect, (folder / "log").read_text
+
+
+def hidden_connection(folder, stack, capsys):
+    ours, service = map(stack.enter_context, socket.socketpair())
+    client = Log([ours])
+    return lambda line: client[0].sendall(f"{line}\n".encode()), lambda: service.recv(4096).decode()
+
+
+def hidden_queue(folder, stack, capsys):
+    client = Log([queue.Queue()])
+    return lambda line: client[0].put(str(line)), lambda: "\n".join(client[0].queue)
+
+
+def open_file(folder, stack, capsys):
+    file = stack.enter_context((folder / "log").open("w", buffering=1))
+    return lambda line: file.write(f"{line}\n"), (folder / "log").read_text
+
+
+def csv_writer(folder, stack, capsys):
+    writer = csv.writer(stack.enter_context((folder / "log").open("w", buffering=1, newline="")))
+    return lambda line: writer.writerow([line]), (folder / "log").read_text
+
+
+def tracker(folder, stack, capsys):
+    wandb, lines = ModuleType("wandb"), Log()
+    wandb.log = lines.append
+    return lambda line: wandb.log(str(line)), lambda: "\n".join(lines)
+
+
+def saving(folder, stack, capsys):
+    def effect(line):
+        torch.save(line, folder / str(len(list(folder.iterdir()))))
+
+    return effect, lambda: "\n".join(map(torch.load, sorted(folder.iterdir())))
+
+
+def iterator(folder, stack, capsys):
+    numbers, lines = iter(range(1000)), []
+    return lambda line: lines.append(f"{line} {next(numbers)}"), lambda: "\n".join(lines)
+
+
+def text_job():
+    return Text(), next_token, [texts(number) for number in range(NUM_BATCHES)]
+
+
+def image_job():
+    layers = nn.Conv2d(3, 32, 3), nn.BatchNorm2d(32), nn.ReLU(), nn.Conv2d(32, 32, 3), nn.Conv2d(32, 32, 3)
+    return nn.Sequential(*layers), lambda model, batch: model(batch).square().mean(), torch.randn(6, 4, 3, 12, 12)
+
+
+def train(effect, first, options, job=text_job):
+    """Return the gradients and the buffers, and the schedules. Without options, this is the plain loop."""
+    torch.manual_seed(0)
+    model, plain_loss, batches = job()
+    number, schedules = 0, []
+
+    def loss(model, batch):
+        result = plain_loss(model, batch)
+        if number >= first:
+            effect(f"batch {number}")
+        return result
+
+    if options is None:
+        for number in range(NUM_BATCHES):
+            loss(model, batches[number]).backward()
+    else:
+        with wavelet.Wavelet(model, None, once_for_each_batch(loss), **options) as engine:
+            for number in range(NUM_BATCHES):
+                schedules.append(engine.backward(batches[number]).schedule)
+    return [*(parameter.grad for parameter in model.parameters()), *model.buffers()], schedules
+
+
+@pytest.fixture
+def compare(tmp_path_factory, capsys):
+    def run(make, *arguments):
+        with ExitStack() as stack:
+            effect, read = make(tmp_path_factory.mktemp("run"), stack, capsys)
+            return *train(effect, *arguments), read().splitlines()
+
+    def count_optimized(make, first, job=text_job, **options):
+        wanted, _, wanted_lines = run(make, first, None, job)
+        category = wavelet.BudgetWarning if "budget" in options else wavelet.ScheduleWarning
+        with pytest.warns(category, match="only once for each batch"):
+            found, schedules, lines = run(make, first, options, job)
+        assert lines == wanted_lines
+        assert len(lines) == NUM_BATCHES - first
+        torch.testing.assert_close(found, wanted, rtol=1e-3, atol=1e-4)
+        assert all("only once for each batch" in schedule.reason for schedule in schedules[first:])
+        return sum(bool(schedule.saved or schedule.rewritten) for schedule in schedules)
+
+    return count_optimized
+
+
+@pytest.mark.parametrize("first", [0, LATE])
+@pytest.mark.parametrize(
+    "make", [printing, catching_everything, logging_to_a_file, opening_a_file, hidden_connection, hidden_queue]
+)
+def test_an_effect_is_stopped_and_the_batches_before_it_gain(compare, make, first):
+    assert compare(make, first) == first
+
+
+@pytest.mark.parametrize("make", [open_file, csv_writer, tracker, saving, iterator])
+def test_an_outlet_is_found_before_the_first_call(compare, make):
+    assert compare(make, 0) == 0
+
+
+@pytest.mark.parametrize(("make", "first"), [(printing, 0), (printing, LATE), (iterator, 0)])
+@pytest.mark.parametrize("budget", ["1x", "2GiB"])
+def test_a_budget_is_given_up(compare, make, first, budget):
+    compare(make, first, budget=budget)
+
+
+def test_an_effect_that_begins_in_an_audit(compare):
+    assert compare(printing, 2, audit=1) == 2
+
+
+@pytest.mark.parametrize("first", [0, LATE])
+def test_batch_norm_counts_a_stopped_batch_once(compare, first):
+    assert compare(printing, first, image_job) == first
+
+
+@pytest.mark.parametrize("first", [0, 3, 4, 5])
+def test_batches_that_overlap(capsys, first):
+    def loss(model, batch):
+        result = next_token(model, batch)
+        if int(batch["number"][0]) >= first:
+            print(int(batch["number"][0]))
+        return result
+
+    batches = [texts(number) | {"number": torch.full([len(texts()["ids"])], number)} for number in range(NUM_BATCHES)]
+    model, plain = Text(), Text()
+    plain.load_state_dict(model.state_dict())
+    with wavelet.Wavelet(model, None, once_for_each_batch(loss), microbatches=1) as engine:
+        with pytest.warns(wavelet.ScheduleWarning, match="the step prints"):
+            steps = [*engine.backward_many(batches[:4], scale=1.0), *engine.backward_many(batches[4:], scale=1.0)]
+    printed = capsys.readouterr().out
+    sum(loss(plain, batch) for batch in batches).backward()
+    assert printed == capsys.readouterr().out
+    assert (steps[3].schedule.batches > 1) == (first > 3)
+    for ours, theirs in zip(model.parameters(), plain.parameters(), strict=True):
+        torch.testing.assert_close(ours.grad, theirs.grad, rtol=1e-3, atol=1e-4)
+
+
+@pytest.mark.filterwarnings("ignore:a setting")
+def test_imports_reads_and_warnings_cost_nothing_and_no_wrapper_stays(tmp_path, monkeypatch):
+    (tmp_path / "imported_late.py").write_text("print('imported')")
+    monkeypatch.syspath_prepend(tmp_path)
+    logger = logging.Logger("library")
+    record = logger.makeRecord("library", logging.WARNING, torch.__file__, 1, "a setting is ignored", (), None)
+    warn_once = cache(lambda: logger.handle(record))
+
+    def effect(_):
+        importlib.import_module("imported_late")
+        (tmp_path / "imported_late.py").read_text()
+        warnings.warn("a setting is deprecated", stacklevel=1)
+        warn_once()
+
+    def methods():
+        return socket.socket.send, queue.Queue.put, logging.Logger.handle, sys.stdout.write
+
+    before = methods()
+    assert all(schedule.computed < 1 for schedule in train(effect, 0, {})[1])
+    assert methods() == before

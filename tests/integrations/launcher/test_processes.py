@@ -1,0 +1,88 @@
+"""The launcher in real processes: under torchrun, under Lightning's own launcher and in IPython."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+from tests.exchange.ranks import command
+from wavelet.tools.cli.app import run
+
+from . import lightning_script
+
+ROOT = Path(__file__).parents[3]
+
+
+def python(*arguments, **variables):
+    variables = os.environ | {"PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"} | variables
+    words = [sys.executable, *map(str, arguments)]
+    done = subprocess.run(words, env=variables, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done
+
+
+def fit_plainly(folder):
+    sys.argv[1:] = [folder]
+    lightning_script.make_trainer(devices=2).fit(lightning_script.Reports())
+
+
+@pytest.fixture(scope="module")
+def plain_weights(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("plain")
+    command(folder, function=fit_plainly)
+    return torch.load(folder / "0.pt")[0]
+
+
+TORCHRUN = "-m torch.distributed.run --nproc-per-node=2 --rdzv-backend=c10d --rdzv-endpoint=127.0.0.1:0"
+
+
+@pytest.mark.distributed
+@pytest.mark.parametrize("starter", ["", f"{TORCHRUN} --local-addr=127.0.0.1"], ids=["Lightning", "torchrun"])
+def test_all_ranks_get_wavelet_and_the_budget_and_one_reports(tmp_path, plain_weights, starter):
+    done = python(*starter.split(), "-m", "wavelet", "run", "--budget", "2GiB", lightning_script.__file__, tmp_path, 2)
+    for rank in range(2):
+        weights, has_budget = torch.load(tmp_path / f"{rank}.pt")
+        torch.testing.assert_close(weights, plain_weights)
+        assert has_budget
+    assert done.stderr.count("Wavelet: optimized 2 of 2 training batches") == 1
+
+
+NOTEBOOK = """
+%load_ext wavelet
+%reload_ext wavelet
+import sys
+assert "torch" not in sys.modules
+import torch
+from tests.integrations.launcher.lightning_script import Language, as_large_model, make_trainer
+
+class InCell(Language):
+    def training_step(self, batch, batch_idx):
+        if batch_idx == 3:
+            print("the last batch")
+        return super().training_step(batch, batch_idx)
+
+patched, plain = InCell(), InCell()
+with as_large_model():
+    make_trainer().fit(patched)
+    %unload_ext wavelet
+    make_trainer().fit(plain)
+torch.testing.assert_close(patched.state_dict(), plain.state_dict())
+assert "pytorch_lightning" not in sys.modules
+"""
+
+
+def test_the_extension_in_ipython(tmp_path):
+    done = python("-m", "IPython", "-c", NOTEBOOK, IPYTHONDIR=str(tmp_path))
+    assert done.stdout.count("the last batch") == 2
+    assert done.stderr.count("Wavelet: optimized") == 1
+    assert "optimized 3 of 4 training batches: skipping in 3" in done.stderr
+
+
+def test_the_command_is_listed_and_can_be_called_from_python(tmp_path, capsys):
+    (tmp_path / "script.py").write_text("import sys; sys.exit(7 if sys.argv[1:] == ['--help'] else 1)")
+    assert run(["run", "--budget", "1x", str(tmp_path / "script.py"), "--help"]) == 7
+    assert run(["--help"]) == 0
+    assert "Run a script" in capsys.readouterr().out
