@@ -62,6 +62,11 @@ SECTIONS = {
     "images-light": f"{_IMAGES} mobilenet-v3 efficientnet yolo",
     "images-tools": f"{_IMAGES} trainer lightning ddp",
     "images-ingredients": "benchmarks/speed/images/ingredients.py",
+    "evaluation": "benchmarks/speed/evaluation/run.py DATA",
+    **{
+        f"whole_runs-{case}": f"benchmarks/speed/whole_runs/run.py DATA --cases {case}"
+        for case in ("classifier", "embeddings", "sft", "resnet")
+    },
     "large_state": "benchmarks/overhead/large_state/run.py DATA",
     "host_time-jobs": "benchmarks/overhead/host_time/run.py DATA",
     "host_time-images": "benchmarks/overhead/host_time/run.py --images",

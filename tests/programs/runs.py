@@ -8,6 +8,7 @@ import torch
 
 import wavelet
 
+from .evaluations import compare_evaluations
 from .front_ends import FRONT_ENDS
 from .program import STEPS, TOLERANCES, Program, Training, compare, outcome_of
 
@@ -60,6 +61,8 @@ def _vector(tensors):
 
 def compare_through(front_end, seed):
     """Assert that all gradients, logged values and states are the tool's own, and return what `compare` does."""
+    if front_end == "evaluation":
+        return compare_evaluations(seed)
     program = Program.of(seed)
     if front_end == "own_loop" and not program.has_16_bits:  # which also covers ``step`` and ``backward_many``
         return compare(seed)

@@ -1,5 +1,6 @@
-"""Turning batches into updates: the public class, and its `synchronous` and `asynchronous` runtimes."""
+"""Turning batches into updates: the public classes, and the `synchronous` and `asynchronous` runtimes."""
 
+from wavelet.engine.evaluator import Evaluator
 from wavelet.engine.wavelet import Wavelet
 
-__all__ = ["Wavelet"]
+__all__ = ["Evaluator", "Wavelet"]

@@ -8,6 +8,7 @@ from inspect import Parameter
 from typing import Any, Literal, Union
 
 from wavelet.engine import Wavelet
+from wavelet.integrations.evaluation import OPTION
 
 _TYPES = {"bool": bool, "int": int, "str": str, "Literal['auto']": Literal["auto"], "None": type(None)}
 """Those that a command line can spell, by their text in an annotation.
@@ -18,7 +19,7 @@ _TYPES = {"bool": bool, "int": int, "str": str, "Literal['auto']": Literal["auto
 
 def declare_options(constructor: Callable[..., None], *, without: Collection[str]) -> None:
     """Name the engine's options in the signature of a constructor that ends in ``**options``."""
-    declared = []
+    declared = [Parameter(OPTION, Parameter.KEYWORD_ONLY, default=True, annotation=bool)]
     for option in inspect.signature(Wavelet).parameters.values():
         alternatives = option.annotation.split(" | ")
         types = tuple(kind for text, kind in _TYPES.items() if text in alternatives)

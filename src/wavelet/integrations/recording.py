@@ -110,6 +110,10 @@ class Recording:
 
         return record
 
+    def arguments(self) -> list[Any]:
+        """Return the positional and the named arguments of each call so far."""
+        return [call.arguments for call in self._calls]
+
     def end_with(self, result: Any) -> None:
         """Record what the forward returns, so that `replay` returns it for the whole batch."""
         self._calls.append(_Call("result", lambda merged: merged, ([result], {}), Pending()))

@@ -20,7 +20,9 @@ from wavelet.engine import Wavelet
 from wavelet.engine.common.step import FinishedStep, Step
 from wavelet.integrations.asynchronous.lightning import AsynchronousLightningSteps
 from wavelet.integrations.ddp import DDP_DEFAULTS, Buffers, keeping, obstacle_in, with_timeout
+from wavelet.integrations.evaluation import OPTION, ToolEvaluations, split_option
 from wavelet.integrations.lightning_cli import declare_options
+from wavelet.integrations.lightning_evaluation import evaluation_step
 from wavelet.integrations.lightning_steps import LightningSteps, has_users_method
 from wavelet.integrations.run import NAME, Run
 from wavelet.integrations.schedule_log import ScheduleLog
@@ -65,14 +67,14 @@ class _Mixin(Strategy):
     def __init__(self, *args: Any, **options: Any) -> None:
         own = {name: options.pop(name) for name, value in list(options.items()) if self._is_strategys(name, value)}
         super().__init__(*args, **own)
-        self._set_up_wavelet(check_options(options, _TOLD))
+        self._set_up_wavelet(check_options(options, _TOLD, [OPTION]))
 
     declare_options(__init__, without={*_TOLD, "fused"})
 
     def _set_up_wavelet(self, options: dict[str, Any], *, is_unedited: bool = False) -> None:
         """The launcher calls this in place of the constructor, and afterwards removes the attributes that it adds."""
         self.engine = None
-        self._options = options
+        self._has_fast_evaluation, self._options = split_option(options)
         self._is_unedited = is_unedited
         self._run: Run | None = None
         self._steps: LightningSteps | AsynchronousLightningSteps | None = None
@@ -90,6 +92,12 @@ class _Mixin(Strategy):
     def last_schedule(self) -> Schedule | None:
         """How the last batch ran, also after ``fit()``. It is None if Wavelet has not run a batch."""
         return self._schedule_log.last
+
+    @property
+    def last_evaluation_schedule(self) -> Schedule | None:
+        """How the last evaluated batch ran. It is None before the first, and with ``fast_evaluation=False``."""
+        evaluations = ToolEvaluations.of(self)
+        return None if evaluations is None else evaluations.last_schedule
 
     def setup_optimizers(self, trainer: Any) -> None:
         """Also start the engine."""
@@ -136,6 +144,18 @@ class _Mixin(Strategy):
         self._schedule_log.note(self._steps.engine.schedule)
         return output
 
+    def validation_step(self, *args: Any, **kwargs: Any) -> Any:
+        """Run the module's ``validation_step`` with skipping and the fast kernels."""
+        return evaluation_step(self, "validation", super().validation_step, *args, **kwargs)
+
+    def test_step(self, *args: Any, **kwargs: Any) -> Any:
+        """Run the module's ``test_step`` with skipping and the fast kernels."""
+        return evaluation_step(self, "test", super().test_step, *args, **kwargs)
+
+    def predict_step(self, *args: Any, **kwargs: Any) -> Any:
+        """Run the module's ``predict_step`` with skipping and the fast kernels."""
+        return evaluation_step(self, "predict", super().predict_step, *args, **kwargs)
+
     def backward(self, closure_loss: Tensor, *args: Any, **kwargs: Any) -> Any:
         """Run the backward, unless the waves of an asynchronous rule do."""
         if isinstance(self._steps, AsynchronousLightningSteps):
@@ -160,6 +180,8 @@ class _Mixin(Strategy):
     def teardown(self) -> None:
         """Also close the engine."""
         self._end()
+        if evaluations := ToolEvaluations.of(self):
+            evaluations.release_memory()
         super().teardown()
 
     def _is_strategys(self, name: str, value: Any) -> bool:

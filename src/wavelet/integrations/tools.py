@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import warnings
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
@@ -18,18 +18,19 @@ from wavelet.engine.asynchronous.runtime import ReplicaRuntime
 from wavelet.integrations.schedule_log import ScheduleLog
 
 
-def check_options(options: Mapping[str, Any], told: Mapping[str, str]) -> dict[str, Any]:
+def check_options(options: Mapping[str, Any], told: Mapping[str, str], own: Collection[str] = ()) -> dict[str, Any]:
     """The arguments for the engine, without those that the tool itself has.
 
     Args:
         options: the user's.
         told: where the user says the others.
+        own: The names of further options, which are for the integration and not for the engine.
 
     Raises:
         ValueError: naming the first of those, and where it belongs; or what the engine does not know.
     """
     told = {"fused": "the tool steps the optimizer, so create that with fused=True", **told}
-    known = set(inspect.signature(Wavelet).parameters) - {"model", "optimizer", "loss", *told}
+    known = {*inspect.signature(Wavelet).parameters, *own} - {"model", "optimizer", "loss", *told}
     for name in options:
         if name in told:
             raise ValueError(f"{name} is not for the engine here: {told[name]}.")

@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 
 from wavelet.engine import Wavelet
 from wavelet.integrations.ddp import Buffers, keeping, obstacle_in, with_timeout
+from wavelet.integrations.evaluation import OPTION, ToolEvaluations, split_option
 from wavelet.integrations.extras import needing
 from wavelet.integrations.run import Run
 from wavelet.integrations.schedule_log import ScheduleLog
@@ -33,6 +34,7 @@ with needing(__name__, "wavelet-train[transformers]"):
     from transformers import Trainer
 
     from wavelet.integrations.asynchronous.transformers import AsynchronousTrainerSteps
+    from wavelet.integrations.trainer_evaluation import prediction_step
     from wavelet.integrations.trainer_patch import TrainerPatch
     from wavelet.integrations.trainer_steps import TrainerSteps
 
@@ -53,7 +55,8 @@ class WaveletMixin:
     ``compute_loss`` is called for each microbatch. Under torchrun the engine synchronizes the ranks in place of DDP.
 
     Args:
-        wavelet_options: arguments of `wavelet.Wavelet`, such as ``{"budget": "2GiB"}``.
+        wavelet_options: arguments of `wavelet.Wavelet`, such as ``{"budget": "2GiB"}``. With
+            ``{"fast_evaluation": False}``, ``evaluate`` and ``predict`` run as in the unmodified Trainer.
 
     Raises:
         ValueError: at the start of ``train()``, if an option cannot be combined with the Trainer's arguments.
@@ -69,14 +72,14 @@ class WaveletMixin:
     optimizer: Any
 
     def __init__(self, *args: Any, wavelet_options: Mapping[str, Any] | None = None, **kwargs: Any) -> None:
-        self._set_up_wavelet(check_options(wavelet_options or {}, _TOLD))
+        self._set_up_wavelet(check_options(wavelet_options or {}, _TOLD, [OPTION]))
         super().__init__(*args, **kwargs)
 
     def _set_up_wavelet(self, options: dict[str, Any], *, is_unedited: bool = False) -> None:
         """A patch calls this in place of the constructor, and afterwards removes the attributes that it adds."""
         self._is_unedited = is_unedited
         self.engine = None
-        self._wavelet_options = options
+        self._has_fast_evaluation, self._wavelet_options = split_option(options)
         self._wavelet_run: Run | None = None
         self._asynchronous: AsynchronousTrainerSteps | None = None
         self._has_loss_weight = type(self).loss_weight is not WaveletMixin.loss_weight
@@ -86,6 +89,12 @@ class WaveletMixin:
     def last_schedule(self) -> Schedule | None:
         """How the last batch ran, also after ``train()``. It is None if Wavelet has not run a batch."""
         return self._schedule_log.last
+
+    @property
+    def last_evaluation_schedule(self) -> Schedule | None:
+        """How the last evaluated batch ran. It is None before the first, and with ``fast_evaluation=False``."""
+        evaluations = ToolEvaluations.of(self)
+        return None if evaluations is None else evaluations.last_schedule
 
     def train(self, *args: Any, **kwargs: Any) -> Any:
         """Train as the Trainer does. The engine starts as soon as there is an optimizer."""
@@ -173,6 +182,24 @@ class WaveletMixin:
         self._schedule_log.note(self._asynchronous.engine.schedule)
         return loss
 
+    def evaluation_loop(self, *args: Any, **kwargs: Any) -> Any:
+        """Evaluate or predict as the Trainer does."""
+        return self._evaluate_with_wavelet(partial(super().evaluation_loop, *args, **kwargs))  # type: ignore[misc]
+
+    def _evaluate_with_wavelet(self, plain_call: Callable[[], Any], _schedule_log: ScheduleLog | None = None) -> Any:
+        try:
+            return plain_call()
+        finally:
+            if evaluations := ToolEvaluations.of(self):
+                evaluations.release_memory()
+
+    def prediction_step(self, model: nn.Module, inputs: Any, *args: Any, **kwargs: Any) -> Any:
+        """Evaluate a batch with skipping and the fast kernels."""
+        plain_step = super().prediction_step  # type: ignore[misc]
+        if not self._has_fast_evaluation:
+            return plain_step(model, inputs, *args, **kwargs)
+        return prediction_step(self, plain_step, model, inputs, *args, **kwargs)
+
     def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
         """Log as the Trainer does. Under an asynchronous rule the gradient norm comes from the waves."""
         if (steps := self._asynchronous) is not None:
@@ -218,18 +245,18 @@ class WaveletTrainer(WaveletMixin, Trainer):
 
 
 def patch_trainers(**options: Any) -> TrainerPatch:
-    """Give every Trainer `WaveletMixin` while its ``train()`` runs, until the result's ``undo()`` is called.
+    """Give every Trainer `WaveletMixin` while it trains or evaluates, until the result's ``undo()`` is called.
 
     This is for libraries that build their own Trainer, such as SetFit. It also holds for classes and trainers that
     already exist, except those that have the mixin. A further call replaces this one.
 
     Args:
-        options: arguments of `wavelet.Wavelet`, such as ``budget="2GiB"``.
+        options: arguments of `wavelet.Wavelet`, such as ``budget="2GiB"``, and ``fast_evaluation``.
 
     Raises:
         ValueError: an option is unknown, or belongs in the Trainer's arguments.
     """
-    return TrainerPatch(WaveletMixin, check_options(options, _TOLD))
+    return TrainerPatch(WaveletMixin, check_options(options, _TOLD, [OPTION]))
 
 
 def _obstacle(trainer: Any) -> str:

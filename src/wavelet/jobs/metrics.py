@@ -3,13 +3,21 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
+from functools import partial
 from statistics import fmean
 from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 
+from wavelet.engine.common.options import Tuning
+from wavelet.engine.synchronous.evaluation.runtime import EvaluationRuntime
 from wavelet.jobs.job import Job, evaluate
 from wavelet.jobs.pretrained import PretrainedJob
+from wavelet.waves.checks.user_code import UserCode
+
+_Function = Callable[[nn.Module, Any], Any]
 
 
 class Metrics(NamedTuple):
@@ -20,20 +28,47 @@ class Metrics(NamedTuple):
     macro_f1: float | None = None
 
 
-def validation_metrics(job: Job) -> Metrics:
-    """Go through the validation data once."""
-    if not (isinstance(job, PretrainedJob) and job.classes and job.validation is not None):
-        return Metrics(*job.evaluate())
-    outcomes: Counter[tuple[int, int]] = Counter()
+class Validator:
+    """Validates a job's model, and keeps its evaluators from one epoch to the next.
 
-    def loss(model: nn.Module, batch: dict[str, Tensor]) -> Any:
-        result = model(**batch)
-        outcomes.update(zip(batch["labels"].tolist(), result.logits.argmax(-1).tolist(), strict=True))
-        return result.loss
+    Args:
+        job: The job, whose model may go on training between two validations.
+        options: The arguments of the engine, whose switches hold for the evaluation too. None is the plain loop.
+    """
 
-    mean_loss = evaluate(job.model, loss, job.validation, metric=None, autocast=job.autocast).loss
-    num_right = sum(count for (label, predicted), count in outcomes.items() if label == predicted)
-    return Metrics(mean_loss, num_right / outcomes.total(), macro_f1(outcomes))
+    def __init__(self, job: Job, options: Mapping[str, Any] | None) -> None:
+        def optimized(function: _Function) -> _Function:
+            if options is None:
+                return function
+            evaluation = EvaluationRuntime(job.model, Tuning.for_evaluation(options))
+            of_batch, code = partial(function, job.model), UserCode.of(function)
+            return lambda _, batch: evaluation.run(batch, of_batch, code, partial(of_batch, batch))
+
+        self._job = job
+        self._loss = optimized(job.loss)
+        self._metric = None if job.metric is None else optimized(job.metric)
+        self._classify = optimized(_loss_and_predictions)
+
+    def metrics(self, batches: Iterable[Any]) -> Metrics:
+        """Go through the validation data once."""
+        job = self._job
+        if not (isinstance(job, PretrainedJob) and job.classes):
+            return Metrics(*replace(job, loss=self._loss, metric=self._metric, validation=batches).evaluate())
+        outcomes: Counter[tuple[int, int]] = Counter()
+
+        def counting_loss(model: nn.Module, batch: dict[str, Tensor]) -> Any:
+            loss, predictions = self._classify(model, batch)
+            outcomes.update(zip(batch["labels"].tolist(), predictions.tolist(), strict=True))
+            return loss
+
+        mean_loss = evaluate(job.model, counting_loss, batches, metric=None, autocast=job.autocast).loss
+        num_right = sum(count for (label, predicted), count in outcomes.items() if label == predicted)
+        return Metrics(mean_loss, num_right / outcomes.total(), macro_f1(outcomes))
+
+
+def _loss_and_predictions(model: nn.Module, batch: dict[str, Tensor]) -> tuple[Tensor, Tensor]:
+    result = model(**batch)
+    return result.loss, result.logits.argmax(-1)
 
 
 def macro_f1(outcomes: Counter[tuple[int, int]]) -> float:

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 from torch import Tensor, nn
 
 from wavelet.devices.host import Alarms
+from wavelet.waves.batch.ignored import IgnoredPositions
+from wavelet.waves.batch.layouts import Layout
 from wavelet.waves.checks.stand_ins import StandIns
 from wavelet.waves.refusal import Code, Feature, Refusal, Refused
+from wavelet.waves.shadows import Shadows
 from wavelet.waves.uncounted_writes import UncountedWrites
 
 TOKENS = Feature.TOKENS
@@ -62,6 +66,7 @@ class Ledger:
         is_bounded: whether a forward must take no more memory than one that was measured.
         is_lenient: whether the forward must not raise for a failure, since other ranks wait for it.
         has_dropout: whether the fast dropout drops anything.
+        evaluates: Whether no backward follows the forward.
 
     Attributes:
         is_measuring: whether a budget measures the forwards, which then take each way that depends on the values.
@@ -81,6 +86,8 @@ class Ledger:
         wrong_results: in an audit, the name and the error of each kernel's first result that differs from torch's.
         is_in_our_layout: whether the running operator has images whose layout is not the plain loop's.
         uncounted_writes: to the activations that kernels rely on.
+        has_made_up_values: Whether any tensor has had values at skipped tokens, unlike one that has stayed packed.
+        shadows: Follow the made-up values of an evaluation that skips tokens; otherwise None.
         failure: why the result cannot be used, if it cannot. Its feature is the part to do without.
         alarms: the failures that tensors show. Those on a GPU count once they are read, before the last `verify`.
     """
@@ -94,6 +101,7 @@ class Ledger:
         is_bounded: bool = False,
         is_lenient: bool = False,
         has_dropout: bool = True,
+        evaluates: bool = False,
     ) -> None:
         self.parts = parts
         self.is_trial = is_trial
@@ -101,6 +109,9 @@ class Ledger:
         self.is_bounded = is_bounded
         self.is_lenient = is_lenient
         self.has_dropout = has_dropout
+        self.evaluates = evaluates
+        self.shadows: Shadows | None = None
+        self.has_made_up_values = False
         self.is_measuring = False
         self.used: set[Feature] = set()
         self.declined: dict[Feature, Refusal] = {}
@@ -153,6 +164,27 @@ class Ledger:
             yield
         finally:
             self.products = before
+
+    def start_shadows(self, ignored: IgnoredPositions) -> Shadows:
+        """Return the mode that must surround an evaluation's forward."""
+        self.shadows = Shadows(ignored, self.note_read)
+        return self.shadows
+
+    def note_made_up(self, dense: Tensor, layout: Layout) -> None:
+        """Record a tensor of shape (samples, tokens, ...) that has made-up values at its skipped tokens."""
+        self.has_made_up_values = True
+        if self.shadows is not None:
+            self.shadows.add(dense, layout)
+
+    def has_shadows(self, arguments: Sequence[Any]) -> bool:
+        """Whether a call must be left to torch's operators, since a kernel would give its result no shadow."""
+        return self.shadows is not None and self.shadows.has_any(arguments)
+
+    def verify_surviving_tensors(self) -> None:
+        """After an evaluation's forward, record a failure if any of its results holds made-up values."""
+        shadows, self.shadows = self.shadows, None
+        if shadows is not None:
+            shadows.verify_survivors()
 
     def note_measured(self) -> None:
         """Record that a budget measures the forwards."""

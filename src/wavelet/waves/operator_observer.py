@@ -90,7 +90,8 @@ def report(func: Any, args: Any, kwargs: dict[str, Any]) -> None:
     if func in _LEAD_TO_WRITES or "out" in kwargs or kwargs.get("inplace"):
         _drain_engines_of([*args[:1], *kwargs.values()])
     frame = sys._getframe(1).f_back
-    site = frame and (func, id(frame.f_code), frame.f_lasti, torch.is_grad_enabled())
+    grad_mode = torch.is_grad_enabled(), torch.is_inference_mode_enabled()
+    site = frame and (func, id(frame.f_code), frame.f_lasti, grad_mode)
     if site not in observer.settled_sites:  # each layer repeats the calls of the first
         observer.note_site(site, frame, func, args, kwargs)
     if func in _LOOKED_INTO or "out" in kwargs or kwargs.get("inplace"):
@@ -235,7 +236,7 @@ class OperatorObserver:
         if call in self.new_calls:
             with without_modes():
                 self._prepare_undo(func, args, kwargs)
-        elif frame is not None and not is_slice and not passes_calls_on(frame) and torch.is_grad_enabled():
+        elif frame is not None and not is_slice and not passes_calls_on(frame):
             self.settled_sites[site] = frame.f_code
 
     def _note_call(self, call: Call | None) -> None:

@@ -5,6 +5,7 @@ from . import (
     audit,
     convolutional,
     engine,
+    evaluation,
     inside,
     kept_values,
     layout,
@@ -51,4 +52,5 @@ MUTANTS = [
     *side_effects.MUTANTS,
     *saved_work.MUTANTS,
     *user_state.MUTANTS,
+    *evaluation.MUTANTS,
 ]

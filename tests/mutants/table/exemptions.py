@@ -16,8 +16,14 @@ RELEASED = "engine/synchronous/choosing/released.py"
 PLANNER = "engine/synchronous/budget/planner.py"
 INDEPENDENCE = "engine/synchronous/inside/independence.py"
 SIZES = "engine/synchronous/inside/sizes.py"
+EVALUATION = "engine/synchronous/evaluation/chooser.py"
 
 EXEMPTIONS = [
+    Exemption(EVALUATION, "BatchChoice.plain(context.batch, _WHOLE)", "The fast path is added to this choice."),
+    Exemption(EVALUATION, "BatchChoice.plain(context.batch, refusal)._replace", REPORTS),
+    Exemption(
+        EVALUATION, "refusal)\n            return BatchChoice.plain", "It saves a check, after which it is repeated."
+    ),
     Exemption("engine/synchronous/overlap/overlapper.py", "raise error", "only the tests ask for a fault to be raised"),
     Exemption(SKIPPER, "raise Refused(Code.TOO_SMALL", SAVES_TIME),
     Exemption(SKIPPER, "raise Refused(*_why_too_little", SAVES_TIME),

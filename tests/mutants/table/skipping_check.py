@@ -58,7 +58,7 @@ MUTANTS = [
     Mutant(
         "audit-zero-gradient",
         COMPARISON,
-        "self._record.last is None and not norm_of(outcome.gradient)",
+        "needs_gradient and not norm_of(outcome.gradient)",
         "False",
         f"{SKIPPING_GUARDS}::test_a_check_without_a_gradient_allows_nothing",
     ),

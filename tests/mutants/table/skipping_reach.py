@@ -21,7 +21,7 @@ MUTANTS = [
         "shown &",
         f"{MASKS}::test_a_hole_in_the_mask_is_no_padding",
     ),
-    Mutant("reach-teacher", MASK_READER, " and _records_gradient(module, given.tokens)", "", TEACHER),
+    Mutant("reach-teacher", MASK_READER, "_records_gradient(module, given.tokens) and ", "", TEACHER),
     Mutant("reach-detached-teacher", MASK_READER, "ledger.stop(Code.READS_PADDING, text)", "pass", TEACHER),
     Mutant(
         "reach-masked-calls",

@@ -1,7 +1,8 @@
 """Run many programs: ``python -m tests.programs.images FIRST_SEED END_SEED [FRONT_END ...]``.
 
 Each program runs through all front ends that are named. Without any, the programs take the four in turn. The command
-fails if one differs without a warning, raises or crashes.
+fails if one differs without a warning, raises or crashes. The name ``evaluation`` runs them through
+`wavelet.Evaluator`.
 """
 
 import os

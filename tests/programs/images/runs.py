@@ -72,6 +72,8 @@ class Training:
         return (self.program.batch_at(step, generator, self.dtype) for step in range(self.num_batches))
 
     def run(self, front_end, options=None):
+        if front_end == "evaluation":
+            return self._evaluate(is_plain=options is None)
         extras = {}
         if front_end == "lightning" and self.program.metric:
             extras["metric"] = ImageMetric(self.program.metric, _returns_contiguous_images(self.program))
@@ -79,6 +81,20 @@ class Training:
         for number, entry in enumerate(logs):
             for name, value in entry.items():
                 self._note(f"{name} in log {number}", torch.as_tensor(value))
+        return self
+
+    @torch.no_grad()
+    def _evaluate(self, *, is_plain):
+        self.model.eval()
+        with wavelet.Evaluator(self.model, self.loss) as evaluator:
+            for number, batch in enumerate(self.batches()):
+                results = self.loss(self.model, batch) if is_plain else evaluator(batch)
+                results = dict(results) if isinstance(results, dict) else {"loss": results}
+                results |= {f"{name}.kept": getattr(layer, "kept", None) for name, layer in self.model.named_modules()}
+                for name, value in results.items():
+                    if value is not None:
+                        self._note(f"{name} in batch {number}", value)
+                self.schedules.append(evaluator.schedule)
         return self
 
     @torch.no_grad()

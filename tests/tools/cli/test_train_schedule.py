@@ -2,10 +2,13 @@
 
 import json
 from collections import Counter
+from functools import partial
+from unittest import mock
 
 import pytest
 
 from wavelet import Schedule
+from wavelet.engine.synchronous.evaluation.runtime import EvaluationRuntime
 from wavelet.tools.cli.app import run
 from wavelet.tools.cli.training import most_common
 
@@ -41,3 +44,32 @@ def test_a_short_last_batch_does_not_stand_for_batches_of_varying_padding():
 
 def test_resync_alone_selects_its_rule(tiny, tmp_path):
     assert train(tiny, tmp_path / "run.json", "--resync", "4")["update"] == "neighbour"
+
+
+PADDED_JOB = """
+import torch, wavelet
+from tests.support.texts import Text, classify, pooled, texts
+
+def accuracy(model, batch):
+    return (pooled(model, batch).argmax(1) == batch["classes"]).float().mean()
+
+def make_job():
+    model, batches = Text(dropout=0.1), list(map(texts, range(3)))
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    return wavelet.Job(model, optimizer, classify, batches, samples_per_batch=12, validation=batches, metric=accuracy)
+"""
+
+
+def test_validation_skips_unless_that_is_turned_off_and_changes_no_step(tmp_path, large_models):
+    (tmp_path / "padded.py").write_text(PADDED_JOB)
+    arguments = "--epochs", "2", "--validate", "epochs", "--force"
+    train_padded = partial(train, f"{tmp_path / 'padded.py'}:make_job", tmp_path / "run.json", *arguments)
+    with mock.patch.object(EvaluationRuntime, "run", autospec=True, side_effect=EvaluationRuntime.run) as evaluated:
+        plain = train_padded("--no-fast-evaluation")
+        assert not evaluated.called
+        fast = train_padded()
+    of_loss, of_metric = {call.args[0] for call in evaluated.call_args_list}
+    assert max(of_loss.schedule.computed, of_metric.schedule.computed) < 1
+    assert fast["losses"] == plain["losses"]
+    for name in ("validation_loss", "validation_accuracy"):
+        assert fast[name] == pytest.approx(plain[name], rel=1e-5)

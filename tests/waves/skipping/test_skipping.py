@@ -178,7 +178,7 @@ OTHERS = [  # each with the paddings at which nothing may be skipped, and the re
     (pooling(lambda x, mask: x[:, -1]), AT_THE_END, READS),
     (pooling(lambda x, mask: x[:, 0] - x.detach().mean(1)), ALWAYS, "the loss depends on the padding"),
     (pooling(lambda x, mask: F.avg_pool1d(x.transpose(1, 2), 3, 1, 1).mul(mask[:, None]).sum(2)), AT_THE_END, READS),
-    (pooling(lambda x, mask: F.batch_norm(x.transpose(1, 2), None, None, training=True)[..., 0]), ALWAYS, READS),
+    (pooling(lambda x, mask: F.batch_norm(x.transpose(1, 2), None, None, training=True)[..., 0]), ALWAYS, "BatchNorm"),
     (pooling(routed), ALWAYS, "the forward ranks or counts tokens"),
     (pooling(lambda x, mask: Doubled.apply(x)[:, 0]), ("left",), READS),
 ]

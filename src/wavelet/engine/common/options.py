@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Literal
 
 import torch
@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from wavelet.waves.memory.request import Request
 
 LossFunction = Callable[[nn.Module, Any], "Tensor | Mapping[str, Any]"]
+_SWITCHES_OF_EVALUATION = "skip", "chunk_loss", "channels_last", "fast_attention", "fast_products", "fast_convolutions"
 
 
 @dataclass(frozen=True)
@@ -29,6 +30,7 @@ class Tuning:
         is_explicit: whether the user gave ``microbatches``, which then overrides a loaded state's way of splitting.
         changes_bits: the default of the kernels' switches, and the setting of those kernels that have none.
         asked: the switches of the fast path that the user has set to True, where the default is None.
+        evaluates: Whether batches run without gradients, and so have no backward.
     """
 
     microbatches: int | Literal["auto"]
@@ -47,6 +49,7 @@ class Tuning:
     fast_products: bool = False
     changes_bits: bool = False
     asked: frozenset[str] = frozenset()
+    evaluates: bool = False
 
     @property
     def asks_for_microbatches(self) -> bool:
@@ -66,6 +69,26 @@ class Tuning:
     def is_on(self, option: str | None) -> bool:
         """Return a switch of the fast path by its name, or for None the default that they all share."""
         return self.changes_bits if option is None else bool(getattr(self, option))
+
+    @classmethod
+    def for_evaluation(cls, options: Mapping[str, Any]) -> Tuning:
+        """Return how to evaluate beside an engine with these arguments. What is off in training stays off.
+
+        Dropout keeps torch's masks, so that an evaluation leaves the plain loop's random state.
+        """
+        of_training = cls.of(
+            options.get("microbatches"),
+            options.get("trim", True),
+            fused=None,
+            all_threads=True,
+            split=options.get("split"),
+            divide=bool(options.get("divide", True)),
+            is_plain=options.get("waves") == 1,
+            bounded=options.get("budget") is not None,
+            audit=options.get("audit") or "auto",
+            **{name: options[name] for name in _SWITCHES_OF_EVALUATION if name in options},
+        )
+        return replace(of_training, microbatches=1, fast_dropout=False, asked=frozenset(), evaluates=True)
 
     @classmethod
     def of(

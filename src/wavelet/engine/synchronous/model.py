@@ -52,10 +52,10 @@ class Model:
         interference: watches each batch for other threads and processes that give such a reason.
 
     Raises:
-        ValueError: there is nothing to train.
+        ValueError: the engine ``trains``, and no parameter requires a gradient.
     """
 
-    def __init__(self, module: nn.Module, optimizer: Optimizer, *, compile: bool) -> None:
+    def __init__(self, module: nn.Module, optimizer: Optimizer, *, compile: bool, trains: bool = True) -> None:
         self.module = module
         self._optimizer = optimizer
         self._is_gathered = False
@@ -67,7 +67,7 @@ class Model:
         self.is_tensor_parallel = is_tensor_parallel(module)
         self.tree = ModuleTree(module)
         self.refresh()
-        if not any(parameter.requires_grad for parameter in self.parameters):
+        if trains and not any(parameter.requires_grad for parameter in self.parameters):
             raise ValueError("the model has no parameter that requires a gradient: there is nothing to train.")
         for name, parameter in module.named_parameters():
             if parameter.is_meta and parameter.requires_grad:

@@ -62,6 +62,8 @@ class Runner:
         is_skipping: whether the last attempt skips tokens.
     """
 
+    chooser_type = Chooser
+
     def __init__(
         self,
         model: Model,
@@ -77,7 +79,7 @@ class Runner:
         self._options = options
         has_budget = options.request is not None
         of_first = first.chooser if first else None
-        self.chooser: Chooser = Chooser(model, device, options, waves, first=of_first, is_bounded=has_budget)
+        self.chooser: Chooser = self.chooser_type(model, device, options, waves, first=of_first, is_bounded=has_budget)
         self.planner: BudgetPlanner | None = None
         self._recovery_for: Callable[..., Recovery] = Recovery
         if has_budget:
@@ -199,6 +201,7 @@ class Runner:
         if self.planner is not None:
             self.planner.inside.executor.close()
         self._reuse.stop()
+        self._reuse = MemoryReuse()  # an evaluation goes on after a pause
 
     def findings(self) -> dict[str, Any]:
         """Return what the checks and the audits have found, as plain values."""
@@ -264,8 +267,10 @@ class Runner:
                 choice = recovery.peers.agree_on(choice)
                 self.is_skipping = choice.skips
                 attempt = recovery.next_attempt(self.workspace, audit.watching(choice))
-                # After a failure, only a plain run here can show whether a feature was at fault.
-                is_declined = declines_plain and number == 0 and not choice.features
+                # After a failure, only a plain run here can show whether a feature was at fault. But an evaluation's
+                # plain run needs its caller's grad mode.
+                may_decline = number == 0 or self._options.tuning.evaluates
+                is_declined = declines_plain and may_decline and not choice.features
                 if trains and not is_declined:
                     with attempt:  # which is undone unless it is committed
                         attempt.run()

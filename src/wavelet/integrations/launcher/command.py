@@ -23,11 +23,14 @@ def launch(arguments: Sequence[str]) -> None:
         hint = ". Write wavelet run in place of python, and not before it" if target.startswith("python") else ""
         parser.error(f"there is no file {target!r}{hint}")
     try:
-        options = options_for(given.budget)
+        options = options_for(given.budget, fast_evaluation=not given.no_fast_evaluation)
     except ValueError as error:
         parser.error(str(error))
 
-    CommandPatch(options, [f"--{name}={value}" for name, value in options.items()])
+    flags = [] if given.budget is None else [f"--budget={given.budget}"]
+    if given.no_fast_evaluation:
+        flags.append("--no-fast-evaluation")
+    CommandPatch(options, flags)
     run = run_module if given.is_module else run_script
     try:
         run(target, scripts_arguments)
@@ -44,12 +47,13 @@ def launch(arguments: Sequence[str]) -> None:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         "wavelet run",
-        usage="wavelet run [--budget BUDGET] (SCRIPT | -m MODULE) [ARGS ...]",
+        usage="wavelet run [--budget BUDGET] [--no-fast-evaluation] (SCRIPT | -m MODULE) [ARGS ...]",
         description="Run a script that uses the Trainer of transformers or Lightning with Wavelet, without any edit.",
         epilog="On several ranks: torchrun --nproc-per-node 2 -m wavelet run train.py",
         allow_abbrev=False,
     )
     parser.add_argument("--budget", help="Limit the memory of training: auto, a ratio such as 1.25x, or 2GiB.")
+    parser.add_argument("--no-fast-evaluation", action="store_true", help="Leave evaluation as the script has it.")
     parser.add_argument("-m", dest="is_module", action="store_true", help="Run a module, as python -m does.")
     parser.add_argument("script", nargs=argparse.REMAINDER, metavar="SCRIPT", help="It gets all that follows it.")
     return parser

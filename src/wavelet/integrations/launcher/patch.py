@@ -30,7 +30,7 @@ class CommandPatch(ScriptPatch):
         super().__init__(options, restart_wrappers(["-m", "wavelet", "run", *flags]))
 
 
-def patch(*, budget: str | int | None = None) -> ScriptPatch:
+def patch(*, budget: str | int | None = None, fast_evaluation: bool = True) -> ScriptPatch:
     """Turn Wavelet on in every Trainer of transformers and of Lightning, as ``wavelet run`` does.
 
     It imports neither framework, and may come before or after their imports. A further call replaces this one. With
@@ -38,12 +38,13 @@ def patch(*, budget: str | int | None = None) -> ScriptPatch:
 
     Args:
         budget: A limit for the memory of training, such as ``"2GiB"``, as `wavelet.Wavelet` takes it.
+        fast_evaluation: Whether evaluation and prediction get skipping and the fast kernels too.
 
     Raises:
         ValueError: The budget makes no sense.
     """
     command = CommandPatch.active()
-    return ScriptPatch((command.options if command else {}) | options_for(budget))
+    return ScriptPatch((command.options if command else {}) | options_for(budget, fast_evaluation=fast_evaluation))
 
 
 def load_ipython_extension(_shell: object) -> None:
@@ -59,15 +60,16 @@ def unload_ipython_extension(_shell: object) -> None:
         SUMMARY.report()
 
 
-def options_for(budget: str | int | None) -> dict[str, Any]:
-    """Return the engine's options. A mistyped budget raises a ValueError now, and not after the script has loaded."""
+def options_for(budget: str | int | None, *, fast_evaluation: bool) -> dict[str, Any]:
+    """Return a trainer's options. A mistyped budget raises a ValueError now, and not after the script has loaded."""
+    options: dict[str, Any] = {} if fast_evaluation else {"fast_evaluation": False}
     if budget is None:
-        return {}
+        return options
     if not _is_budget(budget):
         from wavelet.waves.memory.budget import Budget
 
         Budget.of(budget)
-    return {"budget": budget}
+    return {**options, "budget": budget}
 
 
 def _is_budget(budget: str | int) -> bool:

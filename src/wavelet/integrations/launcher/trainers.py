@@ -26,8 +26,12 @@ class _Method(NamedTuple):
     activity: Activity
 
 
-_METHODS = (_Method("train", "_train_with_engine", "training"),)
-_MIXIN_ATTRIBUTES = ("engine", "last_schedule", "loss_weight")
+_METHODS = (
+    _Method("train", "_train_with_engine", "training"),
+    # A subclass may replace either the first two or the loop that they call.
+    *(_Method(name, "_evaluate_with_wavelet", "evaluation") for name in ("evaluate", "predict", "evaluation_loop")),
+)
+_MIXIN_ATTRIBUTES = ("engine", "last_schedule", "last_evaluation_schedule", "loss_weight")
 """The public names that the mixin adds. It must not hide or overwrite those of a trainer that does not expect it."""
 
 
@@ -57,7 +61,7 @@ def _call_with_mixin(
         patch.schedule_log = schedule_log
     subclass = _subclass_for(trainer, mixin)
     if isinstance(subclass, str):
-        if not patch.is_unedited:
+        if not patch.is_unedited and method.activity == "training":
             from wavelet.integrations.tools import stand_aside  # which imports torch and the engine
 
             stand_aside(patch.options, subclass)

@@ -119,6 +119,9 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
     bf16: Bf16 = False,
     fp16: Fp16 = False,
     validate: Validate = None,
+    no_fast_evaluation: Annotated[
+        bool, typer.Option("--no-fast-evaluation", help="Validate with the plain loop.", rich_help_panel=_ENGINE)
+    ] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Check the data and the model, and stop.")] = False,
     batch_size: BatchSize = None,
     seed: Seed = 0,
@@ -199,6 +202,7 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
     with in_phase(Phase.IMPORTING):  # only now, since it takes seconds
         from wavelet.engine.common.validation import MAX_WAVES
         from wavelet.jobs.loops import WavesLoop
+        from wavelet.jobs.metrics import Validator
         from wavelet.tools.cli import train_results, training
         from wavelet.tools.cli.saving import Saver
         from wavelet.waves.memory.plan import BudgetError
@@ -249,6 +253,7 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
             data=data.fingerprint() if data else None,
         )
         _begin(saver, loaded, at, force=force)
+    validator = Validator(loaded, None if plain or no_fast_evaluation else options)
     validates_epochs = is_pretrained(job) if validate is None else validate is ValidateOption.epochs
     with stop if keeps_weights else contextlib.nullcontext():
         with refusing(BudgetError), saver or contextlib.nullcontext():
@@ -259,6 +264,7 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
                 steps,
                 epochs,
                 record=bool(page or traced),
+                validator=validator,
                 validates_epochs=validates_epochs,
                 stop=stop,
                 phases=phases,
@@ -266,7 +272,7 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
             )
         if output is not None:
             _write_model(loaded, output, outcome.fields["steps"], stop)
-    outcome = training.validate(loaded, outcome, stop)
+    outcome = training.validate(loaded, validator, outcome, stop)
 
     options |= train_results.decided(loop, outcome)
     if target:  # before anything is printed, which can fail

@@ -17,7 +17,7 @@ from wavelet._utils.text.warnings import WaveletWarning, warn
 from wavelet.exchange import Alone
 from wavelet.jobs import Job
 from wavelet.jobs.loops import Loop, WavesLoop, drive, warmup_batches
-from wavelet.jobs.metrics import validation_metrics
+from wavelet.jobs.metrics import Validator
 from wavelet.jobs.position import LoaderPosition
 from wavelet.tools.cli.ranks import all_began_alike, is_first, noted, num_ranks
 from wavelet.tools.cli.saving import Saver
@@ -82,7 +82,8 @@ class _EpochValidation:
         results: the ``step`` and the `Metrics` of each validation so far.
     """
 
-    def __init__(self, job: Job, loop: Loop, stop: StopSignal, phases: PhaseLog) -> None:
+    def __init__(self, job: Job, validator: Validator, loop: Loop, stop: StopSignal, phases: PhaseLog) -> None:
+        self._validator = validator
         self.results: list[dict[str, Any]] = []
         self._job, self._loop, self._stop, self._phases = job, loop, stop, phases
 
@@ -97,10 +98,9 @@ class _EpochValidation:
         if self._job.validation is None:
             return
         self._loop.drain()
-        job = replace(self._job, validation=_UntilStopped(self._job.validation, self._stop))
         try:
             with in_phase(Phase.VALIDATING):
-                metrics = validation_metrics(job)
+                metrics = self._validator.metrics(_UntilStopped(self._job.validation, self._stop))
         except _Cancelled:
             return
         except Exception as error:  # it must not cost the steps so far
@@ -120,6 +120,7 @@ def run(
     epochs: int | None,
     *,
     record: bool,
+    validator: Validator,
     validates_epochs: bool,
     stop: StopSignal,
     phases: PhaseLog,
@@ -131,7 +132,7 @@ def run(
     if isinstance(loop, WavesLoop):
         source = _counting(source, loop, schedules)
     before = saver.num_batches if saver else 0
-    validation = _EpochValidation(job, loop, stop, phases)
+    validation = _EpochValidation(job, validator, loop, stop, phases)
     if validates_epochs:
         source = validation.between(source, position, before)
     left = max(0, steps - before) if steps else None
@@ -229,7 +230,7 @@ def _speed(job: Job, num_timed: int, stopwatch: Stopwatch) -> dict[str, Any]:
     }
 
 
-def validate(job: Job, trained: TrainingResult, stop: StopSignal) -> TrainingResult:
+def validate(job: Job, validator: Validator, trained: TrainingResult, stop: StopSignal) -> TrainingResult:
     """Add the validation's results on rank 0. If it fails, or a signal cancels it, the result holds that instead."""
     if job.validation is None or not is_first():
         return trained
@@ -238,7 +239,7 @@ def validate(job: Job, trained: TrainingResult, stop: StopSignal) -> TrainingRes
         return replace(trained, failure=Terminated(stop.number, cancelled))
     try:
         with in_phase(Phase.VALIDATING), Bar("validating", None):
-            metrics = validation_metrics(job)
+            metrics = validator.metrics(job.validation)
     except KeyboardInterrupt:
         return replace(trained, failure=Terminated(signal.SIGINT, cancelled))
     except Exception as error:

@@ -44,6 +44,9 @@ PER_BYTE = 800
 """The work of one thread while a byte is all-reduced on a slow link, of about 500 Mbit/s."""
 MAX_MICROBATCHES = 16
 """More would save little further memory or padding, while each adds its overhead."""
+SHORT_EVALUATION = 2
+"""The first batches of an evaluator, which run plainly. Its check and its audit cost two to four batches, which an
+evaluation that ends this soon, such as Lightning's sanity check, would never win back."""
 
 _THREADS_LIKE_MATRIX_UNIT = 8
 """Apple's multiplies as fast as 16 of those cores with any number of threads, but speeds up no other operator."""
@@ -140,9 +143,11 @@ class Cost(NamedTuple):
         """Whether that holds even if the second wave has another whole batch, which adds no operators."""
         return elements * self.per_element >= _SATURATING_BESIDE_ANOTHER * threads * self.operators
 
-    def pays_to_skip(self, elements: float, computed: float, threads: int) -> bool:
+    def pays_to_skip(self, elements: float, computed: float, threads: int, *, evaluates: bool = False) -> bool:
         """Whether a whole batch that computes only this share of its work saves more than the host's time for that."""
         host_work = _REWRITING * MIN_WORK * (self.operators + _AROUND_THE_FORWARD) * threads
+        if evaluates:  # the host takes as long as in training, but no backward gains
+            host_work *= 1 + _BACKWARD_WORK
         return (1 - computed) * elements * self.per_element >= host_work
 
     def overhead(self, threads: int, *, skips: bool = False) -> float:

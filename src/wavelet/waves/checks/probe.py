@@ -33,6 +33,7 @@ from torch import Tensor, nn
 
 from wavelet._utils._torch.autograd import clear_cached_weights, next_node_number, node_number
 from wavelet._utils._torch.compiler import eager
+from wavelet._utils._torch.tensors import storage_id
 from wavelet._utils.phases import Phase
 from wavelet.devices.device import Device, RandomState, autocasting
 from wavelet.waves.batch.cost import Cost
@@ -120,16 +121,19 @@ class Probe:
         self._autocast: torch.dtype | None = None  # of all forwards, once the first has ended
         self._last_resort: torch.dtype | None = None
         self._may_widen = False
+        self._may_write_own_tensors = False
         self._rounding: OtherRounding | None = None  # while the effect of rounding is measured
         self.state = state
         self.tolerance = tolerance_on(self._device)
         self.output_tolerance = self.tolerance
 
-    def expect_one_forward(self, loss_state: LossState) -> None:
+    def expect_one_forward(self, loss_state: LossState, *, may_write_own_tensors: bool = False) -> None:
         """Check a feature under which the loss still runs once for each batch, so each forward starts from this state.
 
         Otherwise the forwards stand for microbatches, which follow each other, and may draw nothing but dropout masks.
+        ``may_write_own_tensors`` allows writes to the tensors that the function holds, as in ``correct += hits``.
         """
+        self._may_write_own_tensors = may_write_own_tensors
         self._start = loss_state, RandomState(self._engine_device)
 
     def allow(self, precision: Precision) -> None:
@@ -195,6 +199,9 @@ class Probe:
         if self._start is None:
             return False
         if id(tensor) in self.state.running_statistics():
+            return True
+        loss_state, _ = self._start
+        if self._may_write_own_tensors and loss_state.holds(storage_id(tensor)):
             return True
         return not self._is_sharded and self.state.is_small_attribute(tensor)
 
@@ -264,6 +271,7 @@ class Checker(CheckClock):
         others: where to note the modules outside the model that the loss calls, by their ids.
         precision: as the engine's options say. An autocast around its call is found at each check.
         has_one_forward: whether a batch with the checked feature does, as `Probe.expect_one_forward` says.
+        evaluates: Whether the function is evaluated without gradients, so that shadows verify what it writes.
     """
 
     def __init__(
@@ -275,6 +283,7 @@ class Checker(CheckClock):
         precision: Precision,
         *,
         has_one_forward: bool = False,
+        evaluates: bool = False,
     ) -> None:
         self._model = model
         self._loss = loss
@@ -282,6 +291,7 @@ class Checker(CheckClock):
         self._others = others
         self._precision = precision
         self._has_one_forward = has_one_forward
+        self._evaluates = evaluates
         self._side_effect = ""  # the name of a variable or an object of the user's that the last check has changed
 
     @contextmanager
@@ -299,7 +309,7 @@ class Checker(CheckClock):
             probe = Probe(self._model, self._device, saved.modules, is_sharded=is_sharded)
             probe.allow(self._precision._replace(autocast=self._precision.autocast or callers_autocast))
             if self._has_one_forward:
-                probe.expect_one_forward(saved.of_loss)
+                probe.expect_one_forward(saved.of_loss, may_write_own_tensors=self._evaluates)
             try:
                 yield probe
             finally:

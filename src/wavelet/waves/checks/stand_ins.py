@@ -11,7 +11,7 @@ from torch import Tensor
 from wavelet.devices.host import send
 from wavelet.waves.batch.layouts import Layout
 
-_OUTLIER_FACTOR = 3
+OUTLIER_FACTOR = 3
 """A real value plus this many times the largest magnitude lies outside of all real values. Any factor above 2 does."""
 
 
@@ -46,4 +46,4 @@ def write_stand_ins(stand_ins: StandIns | None, dense: Tensor, layout: Layout, t
         torch.where(signs > 0, largest, values, out=values)
         torch.where(signs < 0, smallest, values, out=values)
     else:
-        values.addcmul_(signs.to(values.dtype), torch.maximum(largest, -smallest), value=_OUTLIER_FACTOR)
+        values.addcmul_(signs.to(values.dtype), torch.maximum(largest, -smallest), value=OUTLIER_FACTOR)

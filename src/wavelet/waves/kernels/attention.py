@@ -126,7 +126,7 @@ class FastAttention(Kernel):
         if not self._may_take(call, is_bounded=is_bounded):
             return None
         mask, ranges = self._mask_and_ranges(call)
-        skipping = _layout_to_skip(call, layout)
+        skipping = _layout_to_skip(call, layout, evaluates=self._ledger.evaluates)
         if skipping is not None:
             ranges = ranges.only_for(skipping.real.view(skipping.grid).numpy())
         if not is_bounded and not _is_faster(call, ranges):
@@ -183,6 +183,8 @@ class FastAttention(Kernel):
         if call.dropout_p and DROPOUT not in self._ledger.parts:  # the masks must be torch's own
             self._decline(_TORCHS_DROPOUT)
             return False
+        if self._ledger.has_shadows([call.attn_mask]):  # the ranges would follow from made-up values
+            return False
         is_large = is_bounded or _is_large(call, is_trial=self._ledger.is_trial)
         if not is_large:
             self._decline(_TOO_SMALL)
@@ -213,6 +215,8 @@ class FastAttention(Kernel):
             rows=rows,
         )
         query, key, value = map(after_autocast, tensors)
+        if self._ledger.shadows is not None:
+            return self._ledger.shadows.run_kernel(apply_own, RangedAttention, query, key, value, mask, settings)
         return apply_own(RangedAttention, query, key, value, mask, settings)
 
     def _mask_and_ranges(self, call: Arguments) -> tuple[Tensor | None, Ranges]:
@@ -251,9 +255,10 @@ class FastAttention(Kernel):
 
     def _guarded(self, output: Tensor, layout: Layout) -> Tensor:
         """Make sure that a loss which reads the output of a skipped query is noticed."""
-        assert output.grad_fn is not None
         self._ledger.note_padding()
-        output.grad_fn.register_prehook(partial(_verify_padding_is_unread, self._ledger, layout))
+        if output.grad_fn is not None:
+            output.grad_fn.register_prehook(partial(_verify_padding_is_unread, self._ledger, layout))
+        self._ledger.note_made_up(output.transpose(1, 2), layout)
         # A maximum might pass over zeros where the plain loop takes the padding's values.
         write_stand_ins(self._ledger.stand_ins, output.transpose(1, 2), layout, token_dims=2)
         return output
@@ -267,13 +272,13 @@ def _verify_padding_is_unread(ledger: Ledger, layout: Layout, gradients: tuple[T
         ledger.note(Code.READS_PADDING, "the loss reads attention's output at the padding", Feature.FAST_ATTENTION)
 
 
-def _layout_to_skip(call: Arguments, layout: Layout | None) -> Layout | None:
+def _layout_to_skip(call: Arguments, layout: Layout | None, *, evaluates: bool) -> Layout | None:
     """Return the layout of the queries if some of them may be skipped."""
     if layout is None or not layout.num_skipped or layout.grid != (len(call.query), call.query.size(2)):
         return None
-    # The tokens may have been reordered since they got their layout, which only a gradient would show.
+    # The tokens may have been reordered since they got their layout, which only a gradient or a shadow would show.
     has_gradient = torch.is_grad_enabled() and any(tensor.requires_grad for tensor in call.tensors)
-    return layout if has_gradient else None
+    return layout if has_gradient or evaluates else None
 
 
 def _in_four_dimensions(mask: Tensor) -> Tensor:

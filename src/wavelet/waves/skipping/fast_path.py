@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from wavelet._utils._torch.tensors import is_last_held_elsewhere
 from wavelet._utils._torch.wrappers import begin_backward
+from wavelet.waves.batch.ignored import IgnoredPositions
 from wavelet.waves.batch.layouts import Layout, Padding
 from wavelet.waves.batch.padding import FindSides
 from wavelet.waves.checks.history import operators_of, require_checked_operators
@@ -22,7 +23,7 @@ from wavelet.waves.kernels.attention import FastAttention
 from wavelet.waves.kernels.interface import Kernel
 from wavelet.waves.kernels.registry import KERNELS, parts_without_skipping, prepare_backward
 from wavelet.waves.ledger import COMPILED_FUNCTION, DROPOUT, PACKED_ATTENTION, PREFIXES, TOKENS, Ledger
-from wavelet.waves.refusal import Code, Feature, Refusal, Refused, Scope, refusal_for
+from wavelet.waves.refusal import Code, Feature, Refusal, Refused, Scope, Unsuitable, refusal_for
 from wavelet.waves.skipping.deferred import Lazy
 from wavelet.waves.skipping.masks import require_gradient_in_masked_calls
 from wavelet.waves.skipping.mode import Rewriting
@@ -36,11 +37,18 @@ _ADDED_BY_DROPOUT = frozenset(
 """The nodes of a mask and its scale, and of the attention that is written out around one."""
 
 
+class _LacksShadows(Unsuitable):
+    """The batch must be repeated with `Shadows`, and gives up no feature."""
+
+    features = ()
+
+
 @dataclass
 class FastPath:
-    """Its methods raise `Refused` if the batch must be repeated without one of its parts.
+    """Runs one batch with skipping and the fast kernels.
 
-    A copy made by ``dataclasses.replace`` starts with a new ledger.
+    Its methods raise `Refused` if the batch must be repeated without one of those parts. A copy made by
+    ``dataclasses.replace`` starts with a new ledger.
 
     Args:
         verdict: of the check that allows it.
@@ -59,6 +67,7 @@ class FastPath:
         is_audited: whether audits are on, which then see each new line of the forward.
         skips_floats: whether the batch's padded sequences of floats are skipped too.
         is_verified: whether its forwards must be even if they skip nothing, since they leave out DDP without a check.
+        evaluates: Whether no backward follows, so that `Shadows` must show a read of the padding.
     """
 
     verdict: SkipVerdict
@@ -78,6 +87,7 @@ class FastPath:
     is_audited: bool = True
     skips_floats: bool = False
     is_verified: bool = False
+    evaluates: bool = False
 
     def __post_init__(self) -> None:
         self.ledger = Ledger(
@@ -87,6 +97,7 @@ class FastPath:
             is_bounded=self.is_bounded,
             is_lenient=bool(self.sharded) or not self.verifies,
             has_dropout=self.has_dropout,
+            evaluates=self.evaluates,
         )
         self._kernels: Sequence[Kernel] = ()  # of the last forward
 
@@ -149,7 +160,7 @@ class FastPath:
         if isinstance(mode, Skipping):
             reading_masks = mode.reading_masks(self.masked, skips_floats=self.skips_floats)
         try:
-            with reading_masks, mode.forward(self.sharded, self.gates):
+            with self._shadows_for(batch), reading_masks, mode.forward(self.sharded, self.gates):
                 yield
         except Exception as error:
             is_own_answer = isinstance(error, Refused) or is_own_fault(error)
@@ -194,6 +205,9 @@ class FastPath:
             if isinstance(leaf, Lazy):  # the gradient would end there
                 text = "a custom autograd function is called in a way that skipping cannot see"
                 self.ledger.stop(Code.HIDDEN_CODE, text, leaf.part)
+        if self.evaluates:
+            self.ledger.verify_surviving_tensors()
+            return
         require_gradient_in_masked_calls(self.ledger, graph)
         if is_whole and self.is_compared:  # an audit, which is a better judge of them than the check
             self.verdict.operators.update(operators_of(graph))
@@ -234,6 +248,8 @@ class FastPath:
             self.verdict.note_failure(refusal)
         elif refusal.code is Code.COMMUNICATES:  # no check would keep the next batch from trying again
             self.verdict.refuse_parts(map(refusal.of, self.parts))
+        elif self.evaluates and isinstance(error, Refused):
+            self.verdict.note_refused_evaluation(refusal)
         return _of_whole_fast_path(refusal)
 
     def compute_read_padding(self) -> bool:
@@ -263,6 +279,25 @@ class FastPath:
         refusals = _of_whole_fast_path(COMPILED_FUNCTION)
         self.verdict.refuse_parts(refusals)
         return refusals
+
+    @contextmanager
+    def _shadows_for(self, batch: Any) -> Iterator[None]:
+        """Surround a forward with `Shadows` if it is an evaluation that skips tokens.
+
+        An audit's run needs none, since it is compared with the plain loop. Nor does a forward whose tokens all stay
+        packed, which is spared their host time. If such a forward makes up values after all, it is repeated.
+        """
+        if not (self.evaluates and self.skips):
+            yield
+            return
+        has_shadows = not self.is_compared and (self.is_trial or self.verdict.needs_shadows)
+        with self.ledger.start_shadows(IgnoredPositions(batch)) if has_shadows else nullcontext():
+            yield
+        if has_shadows or not self.ledger.has_made_up_values:
+            return
+        self.verdict.note_made_up_values()
+        if not self.is_compared:
+            raise _LacksShadows(Code.READS_PADDING, "the forward has unpacked its tokens for the first time", TOKENS)
 
     def _skipping(self, ledger: Ledger, batch: Any, *, measuring: bool) -> Skipping:
         padding = None if measuring else Padding(batch, self.sides_of)

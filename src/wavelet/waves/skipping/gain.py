@@ -27,12 +27,14 @@ class SkippingGain(NamedTuple):
         verdict: What the checks have measured for this kind of batch.
         counts_host_time: Whether skipping must save more than its Python code takes. That is not so under a tight
             budget, which gains memory, or on a GPU, which has a cost model of its own.
+        evaluates: Whether the batch has no backward, whose work skipping would save too.
     """
 
     batch: Any
     padding: Callable[[], Padding]
     verdict: SkipVerdict
     counts_host_time: bool
+    evaluates: bool = False
 
     @property
     def shows_lengths(self) -> bool:
@@ -66,4 +68,5 @@ class SkippingGain(NamedTuple):
         forward = self.verdict.forward
         if forward is None:
             return True
-        return forward.pays_to_skip(cost.elements_of(self.batch), computed, cost.wave_threads(is_on_gpu=False))
+        threads = cost.wave_threads(is_on_gpu=False)
+        return forward.pays_to_skip(cost.elements_of(self.batch), computed, threads, evaluates=self.evaluates)

@@ -79,7 +79,11 @@ class MaskReader:
         with without_modes():
             given = masked_tokens(module, args, kwargs, skips_floats=self._skips_floats)
             ending = self._endings[id(module)] = ExitStack()
-            if given is not None and _records_gradient(module, given.tokens) and self._use_mask(given, ending):
+            if given is None:
+                return
+            if self._mode.ledger.evaluates:  # its shadows show a read without a gradient
+                self._use_mask(given, ending)
+            elif _records_gradient(module, given.tokens) and self._use_mask(given, ending):
                 first_node = next_node_number()
                 ending.callback(lambda: self._mode.ledger.note_masked_call(range(first_node, next_node_number())))
 

@@ -267,7 +267,10 @@ class Rewriting(TorchFunctionMode):
             return result
         if TOKENS not in self.ledger.parts:  # so nothing is deferred, counted or followed
             return of_kernel(func, args, kwargs)
-        result = of_kernel(func, *computed((args, kwargs)))
+        plain_args, plain_kwargs = computed((args, kwargs))
+        if self.ledger.has_shadows((*plain_args, *plain_kwargs.values())):
+            return None
+        result = of_kernel(func, plain_args, plain_kwargs)
         if result is None:
             return None
         self._count(func, args, result)

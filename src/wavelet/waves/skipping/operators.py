@@ -39,6 +39,7 @@ from wavelet.waves.kernels.registry import multiply
 from wavelet.waves.ledger import FUSED_HEADS, NEEDS_SKIPPED, PACKED_ATTENTION, PREFIXES, QUANTIZED, SELECTION, Ledger
 from wavelet.waves.operator_observer import is_write
 from wavelet.waves.refusal import Code
+from wavelet.waves.shadows import EXPORTS
 from wavelet.waves.skipping import arranging, experts, quantized
 from wavelet.waves.skipping.arguments import (
     ARITHMETIC,
@@ -193,6 +194,8 @@ class Skipping(TokenWise):
         self.ledger.note_padding_uses(self._uses.by_padding)  # now, since a recomputation counts its calls again
 
     def _call(self, func: Any, args: Any, kwargs: Any) -> Any:
+        if func in EXPORTS and self.ledger.shadows is not None:
+            self.ledger.shadows.verify_export(args[0])
         result = self._mirror.call(func, args, kwargs) if self._is_on_gpu else delegate(func, *args, **kwargs)
         self._count(func, args, result)
         return result

@@ -10,7 +10,7 @@ linear layers compute 76 rows in the first forward, and at most 50 in the second
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -23,6 +23,7 @@ from wavelet._utils.blame import delegate
 from wavelet.devices import move
 from wavelet.waves.batch import cost
 from wavelet.waves.batch.cost import elements_of
+from wavelet.waves.batch.layouts import MIN_SHARED
 from wavelet.waves.batch.rows import Rows
 from wavelet.waves.checks.history import FIRST_REGULAR_AUDIT, operators_of
 from wavelet.waves.checks.probe import Checker, Probe, Probed
@@ -127,9 +128,21 @@ class Skipper(Checker):
             verdict.accept(request.batch_number)
         return None if plain is None else plain.cost
 
-    def _plain_forward(self, probe: Probe, request: SkipRequest) -> _Forward:
+    def measure(self, request: SkipRequest) -> None:
+        """Write into the verdict what a plain forward costs, or why it cannot be run without leaving a trace."""
+        verdict = request.path.verdict
+        one_sample = [] if isinstance(request.rows, Refusal) else [request.rows.select([0])]
+        try:
+            with self._probing() as probe:
+                verdict.note_work(self._plain_forward(probe, request, one_sample).cost, None)
+        except Exception as error:
+            verdict.refuse(refusal_for(error, "the function", " in a check"))
+            if is_own_fault(error):
+                raise
+
+    def _plain_forward(self, probe: Probe, request: SkipRequest, first_tries: Sequence[Any] = ()) -> _Forward:
         """Run the cheapest samples that the loss accepts."""
-        *cheaper, last_resort = _checked_samples(request)
+        *cheaper, last_resort = *first_tries, *_checked_samples(request)
         for samples in cheaper:
             try:
                 return self._forward(probe, samples, request, None)
@@ -145,7 +158,7 @@ class Skipper(Checker):
         if not request.gain.is_large():
             raise Refused(Code.TOO_SMALL, "the model and the batch are too small to gain from skipping")
         for name, output in without_caches(plain.probed.extra).items():
-            if not is_same_output(output, output, 0):  # it is of an unknown type, or NaN
+            if not (self._evaluates or is_same_output(output, output, 0)):  # it is of an unknown type, or NaN
                 text = f"the output {name!r} cannot be compared, and may depend on the padding"
                 raise Refused(Code.OUTPUT, text, scope=Scope.UNTIL_RETRY)
 
@@ -238,6 +251,11 @@ def _note_parts(
     if has_tried_prefixes and PREFIXES not in {*used, *verdict.confirmed, *verdict.refused}:
         # Otherwise each batch with common prefixes would cause another check.
         verdict.refuse_parts([Refusal(Code.TOO_LITTLE_TO_SKIP, "the checked samples share none", PREFIXES)])
+    if path.evaluates and PREFIXES in used and products.at_prefixes < MIN_SHARED * products.computed:
+        # An encoder without dropout shares its prefixes up to the first attention, which it must then unpack for.
+        verdict.refuse_parts(
+            [Refusal(Code.NOT_FASTER, "too few layers compute the same for a common prefix", PREFIXES)]
+        )
     if products.repeated > _MAX_REPEATED * products.total:
         verdict.refuse_parts([Refusal(Code.TOO_LITTLE_TO_SKIP, "all tokens are needed later", SELECTION)])
 

@@ -61,6 +61,7 @@ class SkipVerdict(StoredRecord):
         forward: the cost of a forward without skipping, once a check has counted it.
         products_per_token: the share of a real token's products that skipping computes.
         ignores_padding: whether the last check had a padded batch, and no layer has skipped that padding.
+        needs_shadows: Whether an evaluation has made up values for its padding. No evaluation's verdict is stored.
     """
 
     checks: CheckSchedule = field(default_factory=CheckSchedule)
@@ -88,6 +89,7 @@ class SkipVerdict(StoredRecord):
     forward: Annotated[Cost | None, Key("forward", arguments_of(Cost), is_optional=True)] = None
     products_per_token: Annotated[float, Key("products_per_token", is_optional=True)] = 1.0
     ignores_padding: Annotated[bool, Key("ignores_padding", is_optional=True)] = False
+    needs_shadows: bool = False
 
     def allowed(self, parts: Collection[Feature]) -> set[Feature]:
         """Return the parts that have not failed."""
@@ -191,6 +193,15 @@ class SkipVerdict(StoredRecord):
             self.checks.check_next_batch()
         else:
             self.checks.postpone()
+
+    def note_made_up_values(self) -> None:
+        """Have `Shadows` follow such values in all later evaluations."""
+        self.needs_shadows = True
+
+    def note_refused_evaluation(self, refusal: Refusal) -> None:
+        """Evaluate without the kernels until a check has run the plain forward again, at growing distances."""
+        self.forward = None
+        self.refuse(refusal._replace(scope=Scope.UNTIL_RETRY))
 
     def note_tried(self, batch_number: int) -> None:
         """Remember a batch that gets the kernels without skipping."""

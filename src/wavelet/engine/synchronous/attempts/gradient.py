@@ -98,7 +98,7 @@ class BatchGradient:
         self._verifier = AttemptVerifier(model, options, choice) if may_fail or bypasses_ddp or self.direct else None
         self._earlier = EarlierGradients()
         self._keeps_apart = (may_fail and not choice.is_overlapped) or (is_repeated and not model.communicates)
-        if self._keeps_apart or request.scales_own:
+        if (self._keeps_apart or request.scales_own) and not options.tuning.evaluates:
             self._earlier.set_aside(model.parameters)
 
     def forward(self, index: int, turns: Turns) -> Forwarded:
@@ -117,6 +117,8 @@ class BatchGradient:
         result = self._verified(forward, result)
         graph = forward.graph if self._may_be_abandoned or self.direct or self.on_complete else None
         factor = self.shares.add(result, weight)
+        if self._options.tuning.evaluates:
+            return Forwarded(None, None, watcher)
 
         # A check would have refused a backward inside the loss, but any other forward may have run one.
         if is_forced or (split.is_whole and self._request.scales_own):
@@ -143,6 +145,8 @@ class BatchGradient:
 
     def last_backward(self) -> AbstractContextManager[Any]:
         """Surround the last backward. Under a budget nothing is sent before it has succeeded."""
+        if self._options.tuning.evaluates:
+            return nullcontext()
         if self._peers.sends and not self._has_budget:
             self.is_shared = True
         # DDP averages what .grad holds, which must include what was accumulated under no_sync().

@@ -7,7 +7,8 @@
    this kind of batch, and the others come back with the next batch, which is audited too.
 4. If it cannot be made, it permits nothing. The fast path waits unless an earlier audit covers the batch, and
    microbatches rely on their own check. That is repeated, as it is if the audit has room for only one of them.
-5. A large batch's audit takes only a part at the start under a budget, or if only the first update has caused it.
+5. A large batch's audit takes only a part at the start under a budget, or if only the first update has caused it. So
+   does an evaluation's audit until the first regular one, since most evaluations are short.
 6. Under ``audit=None``, skipping is still compared on four samples whenever its check has passed.
 7. Where `real_run` allows it, the real attempt is compared, so that the batch runs twice and not three times.
 8. If a batch raises with some features and runs without them, they wait for the next audit, at growing distances.
@@ -33,6 +34,7 @@ from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.choosing.chooser import notes_on
 from wavelet.engine.synchronous.context import BatchContext
 from wavelet.engine.synchronous.ranks.peers import Peers
+from wavelet.waves.checks.history import FIRST_REGULAR_AUDIT
 from wavelet.waves.checks.rehearsal import CheckClock
 from wavelet.waves.microbatches.retry import Retry
 from wavelet.waves.microbatches.split import NOT_FASTER
@@ -123,7 +125,7 @@ class BatchAudit:
         self._remedies: dict[Feature, str] = {}
         self._traits: tuple[BatchChoice, set[str]] | None = None  # of the data, under the last choice
         self._has_new_program = False
-        self._may_compare_real_run = not self._is_off  # which is worth only one try
+        self._may_compare_real_run = not (self._is_off or context.tuning.evaluates)  # which is worth only one try
         self._has_asked_for_check = False
         self._obstacle = ""  # why the audit was inconclusive
         self._lacks_room = False  # whether that obstacle is the budget
@@ -248,7 +250,8 @@ class BatchAudit:
             warn_of_failure(self._suspect, self._context.number, earlier, self._remedies.get(self._suspect.feature, ""))
 
         audit = None if self._is_off else record.last
-        return replace(schedule, reason="; ".join([schedule.reason, *notes_on(record.refusals)]), audit=audit)
+        clauses = filter(None, [schedule.reason, *notes_on(record.refusals)])
+        return replace(schedule, reason="; ".join(clauses), audit=audit)
 
     def _is_audited(self, choice: BatchChoice) -> bool:
         tuning = self._context.tuning
@@ -310,7 +313,9 @@ class BatchAudit:
         if self._is_off:
             return _FEW_SAMPLES
         is_start_under_budget = choice.room is not None and record.timing.num_batches < _START
-        is_brief = self._is_routine or (is_start_under_budget and self._context.tuning.audit == "auto")
+        is_short_evaluation = self._context.tuning.evaluates and record.timing.num_batches < FIRST_REGULAR_AUDIT
+        is_start = is_start_under_budget or is_short_evaluation
+        is_brief = self._is_routine or (is_start and self._context.tuning.audit == "auto")
         return parts.samples_in_time(self._context, choice) if is_brief else None
 
     def _traits_of(self, choice: BatchChoice) -> set[str]:
@@ -382,7 +387,7 @@ class BatchAudit:
         if raised:
             record.note_inconclusive(None)
         elif self._passed is not None:
-            if record.timing.num_batches == 0 and setting == "auto":
+            if record.timing.num_batches == 0 and setting == "auto" and not self._context.tuning.evaluates:
                 record.note_first_weights(fingerprint_of_weights(self._context.model))
             record.note_pass(self._passed, period)
         elif self._obstacle:

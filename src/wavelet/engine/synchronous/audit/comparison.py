@@ -190,7 +190,9 @@ class BatchComparison:
         outcome = self._baseline.reference.outcome
         if not outcome.is_finite:
             raise Inconclusive("the plain loop's loss or gradient is not finite")
-        if self._record.last is None and not norm_of(outcome.gradient):  # later, the samples may have been learned
+        # After the first audit, the samples may have been learned.
+        needs_gradient = self._record.last is None and not self._context.tuning.evaluates
+        if needs_gradient and not norm_of(outcome.gradient):
             raise Inconclusive("the plain loop has no gradient to compare")
         if part is None:
             self.share = 1.0

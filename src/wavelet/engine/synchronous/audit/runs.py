@@ -131,6 +131,8 @@ def run_plainly(
                 stack.enter_context(_without_gradients(trained))
                 delegate(scaled.backward)
                 gradient = projection_of(trained)
+            elif workspace.options.tuning.evaluates:
+                gradient = {}
             else:
                 gradient = projector(model.module, graph)(scaled)
         # A recomputation may have changed both.

@@ -117,7 +117,15 @@ class FastPaths:
         self._is_bounded = is_bounded
         self.parts = Parts(model, options.tuning, self._is_cpu, is_bounded)
         precision = precision_of_checks(options)
-        self.skipper = Skipper(model.module, options.loss, device, model.others, precision, has_one_forward=True)
+        self.skipper = Skipper(
+            model.module,
+            options.loss,
+            device,
+            model.others,
+            precision,
+            has_one_forward=True,
+            evaluates=options.tuning.evaluates,
+        )
         self.verdicts = verdicts
 
     def against_skipping(self, context: BatchContext) -> Refusal | None:
@@ -182,6 +190,19 @@ class FastPaths:
         with self._model.without_ddp():
             return self.skipper.check(request)
 
+    def cost_of_forward(self, context: BatchContext, path: FastPath) -> cost.Cost | Refusal:
+        """Return what the plain forward of an evaluation costs, or why a check cannot run that forward."""
+        verdict = path.verdict
+        has_no_check_for_skipping = self.against_skipping(context) is not None
+        is_due = verdict.refusal is None or (has_no_check_for_skipping and verdict.checks.is_due)
+        if verdict.forward is None and is_due:
+            self.skipper.measure(SkipRequest(context.batch, context.rows, self._gain(context), path, context.number))
+        if has_no_check_for_skipping:
+            verdict.checks.count_batch()
+        outcome = verdict.forward or verdict.refusal
+        assert outcome is not None
+        return outcome
+
     def choose(self, context: BatchContext, split: Split, retry: Retry) -> FastChoice:
         """Return a batch's fast path, with skipping if that is allowed and pays."""
         if split.is_forced or retry.cause is not None:
@@ -238,7 +259,8 @@ class FastPaths:
 
     def _gain(self, context: BatchContext) -> SkippingGain:
         counts_host_time = self._is_cpu and not self._is_bounded
-        return SkippingGain(context.batch, lambda: context.padding, self.verdicts[context.kind], counts_host_time)
+        verdict = self.verdicts[context.kind]
+        return SkippingGain(context.batch, lambda: context.padding, verdict, counts_host_time, context.tuning.evaluates)
 
     def _has_too_little_padding(self, context: BatchContext) -> bool:
         """Whether skipping would slow this batch on a CPU, although a check has allowed it for this kind of batch."""
@@ -300,6 +322,7 @@ class FastPaths:
             is_bounded=self._is_bounded,
             is_on_gpu=not self._is_cpu,
             is_verified=is_verified,
+            evaluates=context.tuning.evaluates,
         )
         return FastChoice(self._for_skipping(path, skips_floats=skips_floats) if skips else path, refusals)
 

@@ -83,10 +83,11 @@ class Listing:
         key = schedule.reason, torch.get_num_threads()
         if choice.is_shortcut and key in self._of_shortcuts:
             return self._of_shortcuts[key]
-        refusals = {
-            **dict(self._around_forward(schedule, choice, context, retry)),
-            **dict(self._of_fast_path(schedule, choice, context, retry)),
-        }
+        refusals = dict(self._of_fast_path(schedule, choice, context, retry))
+        if context.tuning.evaluates:
+            refusals.pop(DROPOUT, None)
+        else:
+            refusals = dict(self._around_forward(schedule, choice, context, retry)) | refusals
         schedule = replace(schedule, optimizations=tuple(_entry(feature, refusals) for feature in refusals))
         if not choice.features and len(self._of_shortcuts) < MAX_KINDS:  # the next batches may follow it unseen
             self._of_shortcuts[key] = replace(schedule, audit=None)

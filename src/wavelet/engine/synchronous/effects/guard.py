@@ -78,7 +78,7 @@ class EffectGuard:
         if not self.effect:
             return None
         text = f"the step {self.effect}, which must happen only once for each batch"
-        if not self._has_warned:
+        if not (self._has_warned or context.tuning.evaluates):  # an evaluation only stays as it was
             self._has_warned = True
             of_budget = ", and the budget does not hold" if self._has_budget else ""
             warn(

@@ -31,7 +31,9 @@ class RewrittenOperators(AttemptFeature):
         self.path = path
         self.ledger = path.ledger
         self.omits_padding = self.skips = path.skips
-        self.is_verified = path.skips or path.is_verified
+        self.is_verified = path.skips or path.is_verified or path.evaluates
+        if path.evaluates:
+            self.remedy = "To evaluate without it, call the function yourself, or give a trainer fast_evaluation=False."
         self.rounds_otherwise_in_audit = not IMAGE_KERNELS.isdisjoint(path.parts)
 
     def parts(self) -> list[Feature]:
@@ -47,11 +49,12 @@ class RewrittenOperators(AttemptFeature):
     def after_forward(self, forward: FinishedForward, result: Result, changes: ForwardVerification) -> Result:
         self.path.prepare_kernels(lambda: forward.graph)
         if not self.skips:
+            if self.path.evaluates:  # the kernels' rounding must not reach what an engine trains with
+                self._require_same_tensors(changes)
             return result
         if forward.is_whole:  # microbatches are held to more by their own feature
             with self.path.verifying():
-                changes.require_same_parameters()
-                changes.require_same_buffers(self.ledger.note)
+                self._require_same_tensors(changes)
                 if not self.path.sharded:  # FSDP assigns by itself
                     self.ledger.note_kept_values(changes.places_of_kept_values())
         self.path.before_backward(forward.graph, is_whole=forward.is_whole, added=forward.operators_added_beside(self))
@@ -132,7 +135,11 @@ class RewrittenOperators(AttemptFeature):
             rewritten=(*schedule.rewritten, *sorted(part.value for part in self.ledger.used)),
         )
 
+    def _require_same_tensors(self, changes: ForwardVerification) -> None:
+        changes.require_same_parameters()
+        changes.require_same_buffers(self.ledger.note)
+
 
 def fast_path_among(features: Sequence[AttemptFeature]) -> FastPath | None:
-    """Return that of an attempt, if it has one."""
+    """Return the attempt's fast path, or None."""
     return next((feature.path for feature in features if isinstance(feature, RewrittenOperators)), None)

@@ -1,0 +1,177 @@
+"""Offering each evaluated batch to a `Runner`, and calling the function directly if the runner declines the batch."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any, NoReturn
+
+import torch
+from torch import nn
+
+from wavelet._utils._torch.interception import current_mode, without_modes
+from wavelet._utils.attributes import replaced_attributes
+from wavelet._utils.blame import delegate
+from wavelet.devices import make_own_device
+from wavelet.engine.common import validation
+from wavelet.engine.common.options import LossFunction, Options, Tuning
+from wavelet.engine.common.runtime import OneCall
+from wavelet.engine.optimizers import together
+from wavelet.engine.synchronous.attempts.shares import GradientRequest
+from wavelet.engine.synchronous.context import BatchContext
+from wavelet.engine.synchronous.effects.guard import EffectGuard, once_for_each_batch
+from wavelet.engine.synchronous.evaluation.chooser import NOT_ON_CPU, EvaluationChooser
+from wavelet.engine.synchronous.evaluation.results import comparable_values, with_ordinary_tensors
+from wavelet.engine.synchronous.model import Model
+from wavelet.engine.synchronous.ranks.peers import Peers
+from wavelet.engine.synchronous.runner import Runner
+from wavelet.exchange import Exchange
+from wavelet.waves.batch import cost
+from wavelet.waves.batch.ignored import IgnoredPositions
+from wavelet.waves.checks.rehearsal import is_in_rehearsal
+from wavelet.waves.checks.user_code import UserCode, WrappedLoss
+from wavelet.waves.loss import WithoutLoss
+from wavelet.waves.refusal import Code, Refusal, Refused
+from wavelet.waves.schedules import Schedule
+
+GENERATES = Refusal(Code.NOT_FASTER, "generation runs as it is written")
+_NESTED = Refusal(Code.NOT_FASTER, "the evaluation runs inside a forward that Wavelet already optimizes")
+_NOT_WANTED = Refusal(Code.NOT_WANTED, "the options leave skipping and all kernels off")
+_SHORT_SO_FAR = Refusal(Code.NOT_AUDITED, "the first two batches run plainly, since so few would not pay for an audit")
+_REQUEST = GradientRequest.constant(1.0)
+_TIMEOUT = 300.0
+"""The runner needs one, although an evaluation has no wave to wait for."""
+
+
+class _EvaluationRunner(Runner):
+    chooser_type = EvaluationChooser
+
+
+class EvaluationRuntime:
+    """Evaluates the batches of one model, and keeps its verdicts and audits from one pass over the data to the next.
+
+    Args:
+        module: The model that is evaluated.
+        tuning: The switches of the fast path, from `Tuning.for_evaluation`.
+
+    Attributes:
+        schedule: How the last batch ran, and why.
+        guard: Keeps the function's effects, such as a printed line, from repeating. It exists once the function runs.
+    """
+
+    guard: EffectGuard
+
+    def __init__(self, module: nn.Module, tuning: Tuning) -> None:
+        self.module = module
+        self._tuning = tuning
+        self._runner: Runner | None = None
+        self._calls = OneCall()
+        self._function: Callable[[Any], Any] | None = None  # while a batch runs
+        self._code = UserCode(None)
+        self._result: Any = None  # of the last attempt that may count
+        self._num_batches = 0
+        self.schedule = Schedule("undecided")
+
+    def run(self, batch: Any, function: Callable[[Any], Any], code: UserCode, plain: Callable[[], Any]) -> Any:
+        """Return a batch's result.
+
+        Args:
+            batch: The batch as the user gave it.
+            function: Computes the result for a copy of the batch, or for the samples of a check. It may be called
+                several times, always under ``no_grad``, and only its last call can count.
+            code: Where the user's own function is, whose state is restored after each call that does not count.
+            plain: Computes the result as the plain loop does, in the caller's own grad mode. It is called if the batch
+                gets no optimization.
+        """
+        if refusal := self._obstacle():
+            self._num_batches += 1
+            self.schedule = Schedule("serial", reason=refusal.text)
+            return plain()
+        with self._calls:
+            self._function, self._code = function, code
+            try:
+                if self._offer(batch):
+                    return self._result
+            finally:
+                self._function = self._result = None
+                self._code = UserCode(None)
+        return plain()
+
+    def release_memory(self) -> None:
+        """Stop keeping freed memory for reuse, until the next batch."""
+        if self._runner is not None:
+            self._runner.close()
+
+    def _obstacle(self) -> Refusal | None:
+        if is_in_rehearsal() or current_mode() is not None:
+            return _NESTED
+        if self._runner is not None:
+            return None
+        if not self._tuning.has_fast_path:
+            return _NOT_WANTED
+        weight = next(self.module.parameters(), None)
+        if weight is None or not weight.is_cpu:
+            return NOT_ON_CPU
+        return _SHORT_SO_FAR if self._num_batches < cost.SHORT_EVALUATION else None
+
+    def _offer(self, batch: Any) -> bool:
+        """Let the runner try a batch, and return whether an attempt has counted."""
+        # Inference tensors do not count their writes, on which deferring an operator relies.
+        with torch.inference_mode(False), torch.no_grad():
+            runner = self._runner = self._runner or self._make_runner()
+            context = BatchContext(batch, runner.workspace.model, self._tuning, number=self._num_batches)
+            has_counted = runner.run_unless_plain(context, _REQUEST, Peers()) is not None
+        self._num_batches += 1
+        self.schedule = runner.schedule
+        return has_counted
+
+    def _make_runner(self) -> Runner:
+        function = once_for_each_batch(WrappedLoss(self._attempt, lambda: self._code))
+        self.guard = function.guard
+        options, no_optimizer = _options_for(function, self._tuning), together(None)
+        model = Model(self.module, no_optimizer, compile=False, trains=False)
+        return _EvaluationRunner(model, no_optimizer, make_own_device(model.device), Exchange(), options, waves=1)
+
+    def _attempt(self, _model: nn.Module, batch: Any) -> WithoutLoss:
+        """Stand for the loss function in the runner's checks, audits and attempts."""
+        assert self._runner is not None
+        assert self._function is not None
+        self._result = None
+        is_rehearsal = is_in_rehearsal()
+        with without_modes():
+            ignored = IgnoredPositions(batch if is_rehearsal else ())  # now, since the function may pop the labels
+        with ExitStack() as stack:
+            for module in self._runner.workspace.model.above_embeddings():
+                if hasattr(type(module), "generate"):
+                    stack.enter_context(replaced_attributes(module, generate=_refuse_generation))
+            result = with_ordinary_tensors(delegate(self._function, batch))
+        if is_rehearsal:
+            return WithoutLoss({"result": comparable_values(result, ignored)})
+        self._result = result
+        return WithoutLoss({})
+
+
+def _refuse_generation(*_args: Any, **_kwargs: Any) -> NoReturn:
+    """Its many small forwards would lose time, and other rounding could change the generated text."""
+    raise Refused(*GENERATES)
+
+
+def _options_for(function: LossFunction, tuning: Tuning) -> Options:
+    """Return the options of an engine that has one wave, no budget and no other rank."""
+    settings = validation.check(1, "synchronous", 1, True, "auto", None, None, _TIMEOUT, False)
+    return Options(
+        update="synchronous",
+        settings=settings,
+        loss=function,
+        autocast=None,
+        grad_scaler=None,
+        after_update=None,
+        compile=False,
+        streams="auto",
+        replicate=None,
+        timeout=_TIMEOUT,
+        request=None,
+        exchange=None,
+        chosen=False,
+        tuning=tuning,
+    )

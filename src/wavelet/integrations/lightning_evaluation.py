@@ -1,0 +1,59 @@
+"""Lightning's steps for validation, testing and prediction."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torchmetrics import Metric
+
+from wavelet.integrations.batch_edits import is_batch_read_by
+from wavelet.integrations.evaluation import EvaluationStep, ToolEvaluations
+from wavelet.integrations.lightning_steps import user_code
+
+
+def evaluation_step(strategy: Any, stage: str, plain_step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Return what the strategy's ``plain_step`` returns in the stage "validation", "test" or "predict"."""
+    if not strategy._has_fast_evaluation:
+        return plain_step(*args, **kwargs)
+    module = strategy.lightning_module
+    evaluations = ToolEvaluations.started_for(strategy, strategy._options)
+    if reason := _obstacle(strategy, args):
+        evaluations.note_plain_batch(reason)
+        return plain_step(*args, **kwargs)
+    if torch.is_inference_mode_enabled() and module.device.type == "cpu":
+        _make_metrics_writable(module)
+    batch, *indexes = args
+    step = EvaluationStep(
+        kind=stage,
+        model=module,
+        call=lambda samples: plain_step(samples, *indexes, **kwargs),
+        code=user_code(module)._replace(function=getattr(module, f"{stage}_step")),
+        is_batch_read=partial(is_batch_read_by, f"on_{stage}_batch_end", module),
+    )
+    return evaluations.run(step, batch)
+
+
+def _obstacle(strategy: Any, args: tuple[Any, ...]) -> str:
+    """Return why the step must run once and as it is, or an empty string."""
+    if not args or isinstance(args[0], Iterator):
+        return "the step takes its batches from dataloader_iter"
+    if strategy.model is not strategy.lightning_module:
+        return "DistributedDataParallel wraps the module"
+    if torch.is_grad_enabled():  # as in on_validation_model_eval, for a step that takes derivatives
+        return "a hook has turned gradients on"
+    return ""
+
+
+def _make_metrics_writable(module: nn.Module) -> None:
+    """Replace the inference tensors among the metrics' states, to which a step could not add under ``no_grad``."""
+    copies: dict[Tensor, Tensor] = {}  # the metrics of a collection may share their states
+    with torch.inference_mode(False):
+        for metric in module.modules():
+            for name in metric._defaults if isinstance(metric, Metric) else ():
+                state = getattr(metric, name)
+                if isinstance(state, Tensor) and state.is_inference():
+                    setattr(metric, name, copies.setdefault(state, state.clone()))
