@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 from wavelet._utils.attributes import replaced_attributes
 from wavelet._utils.blame import delegate
 from wavelet.waves.checks.user_code import is_library_file
+from wavelet.waves.refusal import Refused
 
 _SENDS = "sends data over a connection"
 _EVENTS = {
@@ -121,7 +122,8 @@ def _announcing_records(handle: Callable[..., None]) -> Callable[..., None]:
     def announce_and_handle(logger: logging.Logger, record: logging.LogRecord) -> None:
         # Libraries warn of a setting in the first forward, which must not cost the gain of the whole run.
         is_given_once = record.levelno >= logging.WARNING or str(record.funcName).endswith("_once")
-        if not (is_given_once and is_library_file(record.pathname)):
+        reports_refusal = isinstance(sys.exc_info()[1], Refused)  # as torch does when we stop a collective
+        if not ((is_given_once or reports_refusal) and is_library_file(record.pathname)):
             _announce("logs a message")
         _let_pass(handle, logger, record)
 
