@@ -16,6 +16,7 @@ nav:
   - Alternatives: alternatives.md
 - Guides:
   - Fine-tuning without code: fine-tuning.md
+  - Evaluation: evaluation.md
   - Images: images.md
   - Trainers: trainers.md
   - Saving and resuming: checkpoints.md
