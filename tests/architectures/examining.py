@@ -73,9 +73,11 @@ def engine_loop(case: Case, loss: Loss, *, counts: bool = False) -> list[Record]
         num_products = counter.multiplications  # the schedule describes the last attempt
         return value
 
+    # The counter would miss the fast products, and take a convolution that runs as a product for a linear layer.
+    options = {"fast_products": False, "fast_convolutions": False if counts else None}
     with (
         wavelet.testing.as_large_model(),
-        wavelet.Wavelet(model, None, counted_loss if counts else loss, fast_products=False) as engine,
+        wavelet.Wavelet(model, None, counted_loss if counts else loss, **options) as engine,
     ):
         for (kind, batch), plain in zip(case.batches.items(), case.wanted, strict=True):
             found = take_result(model, engine.backward(copy.deepcopy(batch)).loss)
