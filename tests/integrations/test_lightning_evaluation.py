@@ -5,6 +5,7 @@ import copy
 import pytest
 import torch
 from lightning.pytorch import LightningModule
+from lightning.pytorch.plugins import Precision
 from torch.nn import functional as F
 from torch.utils.data import DataLoader
 from torchmetrics import AUROC, Accuracy, F1Score, MetricCollection
@@ -159,6 +160,19 @@ class NeedsGradients(Texts):
 )
 def test_a_step_that_cannot_be_repeated_runs_as_it_is(kind, reason):
     assert reason in compare(kind, inference_mode=False).reason
+
+
+def test_a_precision_plugin_of_the_users_surrounds_each_step_once():
+    class Counting(Precision):
+        steps = 0
+
+        def forward_context(self):
+            self.steps += 1
+            return super().forward_context()
+
+    plugin = Counting()
+    make_trainer(strategy=WaveletStrategy(), plugins=plugin).validate(Texts())
+    assert plugin.steps == 4
 
 
 def on_ranks():

@@ -28,6 +28,12 @@ def padded_texts():
     return [{**row, "labels": row["input_ids"].masked_fill(row["attention_mask"] == 0, -100)} for row in classes()]
 
 
+def tagger():
+    config = language_model().config
+    config.num_labels = config.vocab_size
+    return transformers.AutoModelForTokenClassification.from_config(config)
+
+
 def with_mixin(kind):
     return type("Fast", (WaveletMixin, kind), {})
 
@@ -43,14 +49,21 @@ def compare_predictions(folder, make_model, data, kind=Trainer):
     return ours.last_evaluation_schedule
 
 
-@pytest.mark.parametrize(("model", "data"), [(classifier, classes), (language_model, padded_texts)])
+@pytest.mark.parametrize(("model", "data"), [(classifier, classes), (tagger, padded_texts)])
 def test_predictions_skip_the_padding_outside_of_training(tmp_path, model, data):
     assert compare_predictions(tmp_path, model, data()).computed < 1
 
 
 def test_logits_without_labels_are_whole(tmp_path):
     data = [{name: row[name] for name in ("input_ids", "attention_mask")} for row in classes()]
-    assert compare_predictions(tmp_path, language_model, data).computed == 1
+    assert compare_predictions(tmp_path, tagger, data).computed == 1
+
+
+def test_a_language_models_predictions_can_be_decoded_with_their_padding(tmp_path):
+    plain, ours = (trainer(kind, tmp_path, language_model(), None) for kind in (Trainer, WaveletTrainer))
+    wanted, found = plain.predict(padded_texts()), ours.predict(padded_texts())
+    numpy.testing.assert_array_equal(found.predictions, wanted.predictions)
+    assert "decoded" in ours.last_evaluation_schedule.reason
 
 
 def test_training_has_the_same_bits_with_and_without_it(tmp_path):
@@ -177,7 +190,7 @@ class ReadsPaddingOnOneRank(Trainer):
 def on_ranks(folder):
     with as_large_model():
         assert compare_predictions(folder, classifier, classes()).computed < 1
-        schedule = compare_predictions(folder, language_model, padded_texts(), ReadsPaddingOnOneRank)
+        schedule = compare_predictions(folder, tagger, padded_texts(), ReadsPaddingOnOneRank)
         assert (schedule.computed < 1) == (os.environ["RANK"] == "0"), schedule
         schedule = compare_library(folder, "SFT")
         assert "communicates" in schedule.reason, schedule

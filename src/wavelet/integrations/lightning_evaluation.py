@@ -14,6 +14,9 @@ from wavelet.integrations.batch_edits import is_batch_read_by
 from wavelet.integrations.evaluation import EvaluationStep, ToolEvaluations
 from wavelet.integrations.lightning_steps import user_code
 
+_STATELESS_PRECISIONS = frozenset({"Precision", "MixedPrecision", "HalfPrecision", "DoublePrecision"})
+"""The plugins whose context may surround a step any number of times. That of 8-bit floats updates their scales."""
+
 
 def evaluation_step(strategy: Any, stage: str, plain_step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Return what the strategy's ``plain_step`` returns in the stage "validation", "test" or "predict"."""
@@ -43,6 +46,8 @@ def _obstacle(strategy: Any, args: tuple[Any, ...]) -> str:
         return "the step takes its batches from dataloader_iter"
     if strategy.model is not strategy.lightning_module:
         return "DistributedDataParallel wraps the module"
+    if (plugin := type(strategy.precision_plugin).__name__) not in _STATELESS_PRECISIONS:
+        return f"the precision plugin {plugin} surrounds the step"
     if torch.is_grad_enabled():  # as in on_validation_model_eval, for a step that takes derivatives
         return "a hook has turned gradients on"
     return ""

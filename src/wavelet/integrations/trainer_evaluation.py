@@ -44,6 +44,9 @@ def _obstacle(trainer: Any, *, is_loss_only: bool) -> str:
     """Return why the step must run once and as it is, or an empty string."""
     if getattr(trainer.args, "predict_with_generate", False) and not is_loss_only:
         return GENERATES.text
+    # A usual recipe for ROUGE decodes the best token at all positions, also where the label is -100.
+    if not is_loss_only and getattr(trainer.model, "can_generate", lambda: False)():
+        return "a language model's predictions may be decoded together with their padding"
     if not is_defined_in(trainer._prepare_inputs, "transformers"):  # GRPO samples and rewards its completions there
         return "the trainer prepares its inputs in a way of its own, which may generate"
     if wrapper := obstacle_of(trainer.accelerator):

@@ -7,7 +7,8 @@ has no backward, so it follows those values forwards:
 2. An operator that takes such a tensor runs a second time on the shadows. If its two results differ, the second result
    becomes the shadow of the first. Views share their shadow as they share their memory.
 3. The padding counts as read if a difference reaches Python, a shape, or a tensor that outlives the forward.
-4. The one exception to rule 3 is a difference at positions that the batch's labels mark as ignored.
+4. The one exception to rule 3 is a tensor that differs only at positions that the batch's labels mark as ignored. An
+   array or a list has no such exception, since nothing shows what the function goes on to compute from it.
 
 For example, ``(hidden * mask).sum(1)`` multiplies twice. Both products are equal, so the sum runs once. In contrast,
 ``hidden.mean(1)`` has a shadow, as has all that is computed from it, and the batch is repeated with its padding. Packed
@@ -125,7 +126,7 @@ class Shadows(EagerDispatchMode):
         """Apply rule 3 to a tensor that is passed to one of `EXPORTS`."""
         with self._paused():
             paddings = self._paddings_in([tensor])
-            if paddings and not self._ignored.cover(tensor != self._shadow_of(tensor)):
+            if paddings and not torch.equal(tensor, self._shadow_of(tensor)):
                 self._note_read(paddings)
 
     def verify_survivors(self) -> None:

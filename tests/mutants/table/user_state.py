@@ -65,9 +65,7 @@ MUTANTS = [
         "pass",
         f"{FOUND}::test_a_subclass_of_a_container_has_items_and_attributes[UserDict]",
     ),
-    Mutant(
-        "reach-library-object", REACH, "self._of_libraries.append(owner)", "return", f"{FURTHER}[object_of_a_library]"
-    ),
+    Mutant("reach-library-object", REACH, "self.unrestored.append(owner)", "return", f"{FURTHER}[object_of_a_library]"),
     Mutant(
         "reach-classes-of-layers", REACH, "for kind in users_classes:", "for kind in ():", f"{LAYERS}[global variable]"
     ),

@@ -39,7 +39,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from wavelet._utils._torch.modules import child_table, parameter_table
+from wavelet._utils._torch.modules import child_table, forward_hooks_of, parameter_table
 from wavelet.waves.checks.held import UNSET, contents_of, dict_of, own_attributes, parts_of_callable
 from wavelet.waves.checks.special_methods import CALLED_WITHOUT_NAME, has_operator_that_computes_names
 from wavelet.waves.checks.user_code import (
@@ -114,6 +114,7 @@ class Reach:
         cells: of the closures.
         global_names: each with the dict of globals that has it or will get it.
         owners: the objects with attributes, except for the model's modules, which a `Snapshot` restores.
+        unrestored: the objects of libraries that hold more than values, and so fall under rule 4.
         users: tells the user's classes from those of libraries.
     """
 
@@ -125,6 +126,7 @@ class Reach:
         self.cells: list[Named] = []
         self.global_names: list[Named] = []
         self.owners: list[Owner] = []
+        self.unrestored: list[Named] = []
         code = UserCode.behind(loss)
         self.users = UsersModules(code)
         self._code = code
@@ -137,8 +139,7 @@ class Reach:
         self._computes_names: dict[int, bool] = {}  # likewise, whether rule 9 applies
         self._unopened: list[tuple[int, int, Named]] = []  # a heap by length, and then by the order of finding
         self._items_left = MAX_ITEMS
-        self._with_any_name: list[Named] = []  # the objects of rule 2, and in the next those of rule 4
-        self._of_libraries: list[Named] = []
+        self._with_any_name: list[Named] = []  # the objects of rule 2
         self._has_new_names = False
         self._pending = deque([Named(code.owner_name, code.owner), Named("loss", code.function), *self._layers()])
         while self._pending or self._has_new_names or self._unopened:
@@ -165,8 +166,10 @@ class Reach:
         return any(_names_gradients(names_in(code)) for code in codes)
 
     def _layers(self) -> Iterator[Named]:
-        """Yield the model, and what rule 6 adds."""
+        """Yield the model, what rule 6 adds, and the layers' hooks if those count."""
         yield Named("model", self._tree.root)
+        if self._code.includes_hooks:
+            yield from (Named("hook", hook) for layer in self._tree.modules for hook in forward_hooks_of(layer))
         users_classes = list(filter(self._is_users_class, self._tree.classes))
         for kind, layers in self._tree.holders().items():
             if issubclass(kind, _HOLD_STATE) or self._is_users_class(kind):
@@ -292,8 +295,8 @@ class Reach:
         if not callable(owner.value) and all(_is_value(value, _SAMPLED_DEPTH) for value in held.values()):
             self.owners.append(Owner(*owner, AttributeNames({*held}), by_library=True))
             self._follow_attributes(owner, AttributeNames({*held}))
-        elif owner.name != "self":  # whose attributes are those of some other object
-            self._of_libraries.append(owner)
+        else:
+            self.unrestored.append(owner)
             self._follow_pairs(owner)
 
     def _follow_new_names(self) -> None:
@@ -301,10 +304,12 @@ class Reach:
         self._has_new_names = False
         for owner in self._with_any_name:
             self._follow_attributes(owner, self._names.attributes)
-        for owner in self._of_libraries:
+        for owner in self.unrestored:
             self._follow_pairs(owner)
 
     def _follow_pairs(self, owner: Named) -> None:
+        if owner.name == "self":  # whose attributes are those of some other object
+            return
         known_as = owner.name.rpartition(".")[2].lstrip("_")  # a property ``trainer`` returns ``_trainer``
         held = own_attributes(owner.value)
         for attribute in sorted(self._names.attributes.among(held)):

@@ -48,12 +48,14 @@ class UserCode(NamedTuple):
         owner: whose method it is or replaces, if anyone's.
         owner_name: by which messages know the owner.
         postponed: the owner's methods that run once after the batch, however often the function calls them.
+        includes_hooks: whether the forward hooks of the model's layers count as a part of the function.
     """
 
     function: Any
     owner: Any = None
     owner_name: str = "self"
     postponed: Collection[str] = ()
+    includes_hooks: bool = False
 
     @classmethod
     def behind(cls, loss: Any) -> UserCode:

@@ -4,6 +4,7 @@ import copy
 import gc
 from types import SimpleNamespace
 
+import numpy
 import pytest
 import torch
 from torch import nn
@@ -87,7 +88,6 @@ def test_images_get_the_kernels_and_come_back_in_the_usual_layout():
     [
         logits,
         pytest.param(lambda model, batch: logits(model, batch).argmax(-1), id="classes"),
-        pytest.param(lambda model, batch: logits(model, batch).numpy(), id="an array"),
     ],
 )
 def test_a_result_for_each_token_is_whole_unless_the_labels_ignore_the_padding(function):
@@ -100,7 +100,7 @@ def test_a_result_for_each_token_is_whole_unless_the_labels_ignore_the_padding(f
         with torch.no_grad():
             wanted = function(model, batch)
         assert type(found) is type(wanted)
-        torch.testing.assert_close(torch.as_tensor(found)[is_real], torch.as_tensor(wanted)[is_real])
+        torch.testing.assert_close(found[is_real], wanted[is_real])
         assert evaluator.schedule.computed < 1
 
 
@@ -152,6 +152,15 @@ def test_so_is_one_whose_padding_reaches_a_real_token_through_the_attention_kern
     assert "fast attention" in schedules[1].rewritten
 
 
+@pytest.mark.parametrize("export", ["numpy", "tolist"])
+def test_so_is_one_that_reads_ignored_positions_outside_of_torch(export):
+    def function(model, batch):
+        return numpy.mean(getattr(weighted(model, batch), export)())
+
+    batches = [{**texts(seed), "reads": torch.full((12,), int(seed == 2))} for seed in range(3)]
+    assert skipping_in(evaluated_like_plain(Text().eval(), function, batches)) == [True, True, False]
+
+
 def test_so_is_one_whose_values_are_only_kept_somewhere():
     model, kept = Text().eval(), []
     batches = [{**unlabelled(seed), "reads": torch.full((12,), int(seed == 2))} for seed in range(3)]
@@ -193,6 +202,34 @@ def test_the_functions_own_state_changes_once_for_each_batch(grad_mode):
     wanted = [classify(model, texts(seed)).item() for seed in range(3)]
     assert totals.losses == pytest.approx(wanted)
     assert (totals.samples, totals.loss.item()) == (36, pytest.approx(sum(wanted)))
+
+
+def test_a_forward_hook_collects_each_samples_activations_once():
+    model, features = convolutional(), []
+    model[3].register_forward_hook(lambda _module, _inputs, output: features.append(output))
+    evaluator = wavelet.Evaluator(model, call)
+    for seed in range(3):
+        evaluator(images(seed))
+    assert evaluator.schedule.rewritten
+    torch.testing.assert_close(features, [convolutional()[:4](images(seed)) for seed in range(3)])
+
+
+@pytest.mark.parametrize("library", ["pandas", "sklearn.preprocessing"])
+def test_a_librarys_accumulator_gets_each_sample_once(library):
+    module = pytest.importorskip(library)
+    accumulator = module.DataFrame(columns=["samples"]) if library == "pandas" else module.StandardScaler()
+
+    def function(model, batch):
+        if library == "pandas":
+            accumulator.loc[len(accumulator)] = len(pooled(model, batch))
+        else:
+            accumulator.partial_fit(pooled(model, batch).numpy())
+
+    evaluator = wavelet.Evaluator(Text().eval(), function)
+    for seed in range(4):
+        evaluator(texts(seed))
+    assert (accumulator["samples"].sum() if library == "pandas" else accumulator.n_samples_seen_) == 48
+    assert "only once" in evaluator.schedule.reason
 
 
 @pytest.mark.parametrize("first_write", [0, 2])

@@ -4,6 +4,7 @@
 2. A call that may be repeated is stopped just before any effect that `noticing` sees. It is undone like any failed
    attempt, and that batch and all later ones run as in the plain loop.
 3. Both also hold under a budget, which is then given up with a warning.
+4. Forward hooks count as a part of the loss, so the activations that one collects in an extra call are removed again.
 
 For example, a step that first prints at batch 100 has its gain until then. That forward is stopped at the ``print``
 and repeated plainly, so the line appears once, with the whole batch's values.
@@ -14,7 +15,6 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 from torch import nn
@@ -123,7 +123,7 @@ class GuardedLoss(WrappedLoss):
 def once_for_each_batch(loss: Callable[[nn.Module, Any], Any]) -> GuardedLoss:
     """Give a function the stricter rule. The result serves one synchronous engine."""
     guard = EffectGuard(loss)
-    return GuardedLoss(guard.call, partial(UserCode.behind, loss), guard)
+    return GuardedLoss(guard.call, lambda: UserCode.behind(loss)._replace(includes_hooks=True), guard)
 
 
 def guard_of(loss: Any) -> EffectGuard | None:

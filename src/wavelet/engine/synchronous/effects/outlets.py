@@ -1,4 +1,4 @@
-"""Finding, before a loss runs, the files, connections and loggers that it can reach.
+"""Finding, before a loss runs, the files, connections, loggers and accumulators that it can reach.
 
 These effects cannot be stopped as they happen. A write to an open file runs no Python code, and a logger has changed
 its own state long before it sends anything.
@@ -39,6 +39,9 @@ _LOGGER_MEMBERS = frozenset(
     {"experiment", "log_audio", "log_hyperparams", "log_image", "log_metrics", "log_table", "log_text", "log_video"}
 )
 """Lightning's loggers lie behind properties, so only these names show that a step uses one."""
+_MEMBERS_OF_ACCUMULATORS = frozenset({"add_batch", "loc", "reset", "reset_state"})
+"""These mark the classes in which a step may collect results: the metrics of Hugging Face's evaluate, the tables of
+pandas, and the metrics of most other libraries."""
 
 
 def outlet_in(reach: Reach) -> str:
@@ -51,6 +54,9 @@ def outlet_in(reach: Reach) -> str:
         module = _module_of(value)
         if _is_outlet(module):
             return repr(name) if name == module else f"{name!r} of {module.partition('.')[0].lstrip('_')}"
+    for name, value in reach.unrestored:
+        if any(_MEMBERS_OF_ACCUMULATORS & vars(base).keys() for base in type(value).__mro__):
+            return f"the {type(value).__name__} {name!r}"
     return _named_outlet(reach.names)
 
 
@@ -59,6 +65,8 @@ def _named_outlet(names: CodeNames) -> str:
         return repr(imported[0])
     if calls := _NAMED_CALLS & names.pairs:
         return repr(".".join(min(calls)))
+    if "partial_fit" in names.attributes.whole:  # its first call gives an estimator attributes that nothing removes
+        return "'partial_fit'"
     members = _LOGGER_MEMBERS & names.attributes.whole
     if members and _LOGGER_PROPERTIES & names.attributes.whole:
         return f"'logger.{min(members)}'"
