@@ -93,7 +93,6 @@ def sorted_by_length(batches: list[Batch]) -> list[Batch]:
     return [{name: collate([sample[name] for sample in group]) for name in group[0]} for group in groups]
 
 
-@torch.no_grad()
 def serve(case: str, data: str, system: str, rounds: int, plan: str) -> None:
     """The worker of one system. The plain loop's writes the number of batches in a turn into the file ``plan``."""
     if system in (TUNED, SORTED):
@@ -104,6 +103,7 @@ def serve(case: str, data: str, system: str, rounds: int, plan: str) -> None:
         model.to(memory_format=torch.channels_last)
     evaluate: Any = wavelet.Evaluator(model, loss) if system == WAVELET else partial(loss, model)
 
+    @torch.no_grad()
     def timed(function: Any, turn: list[Batch]) -> dict[str, float]:
         started = time.perf_counter()
         losses = [function(batch).item() for batch in turn]
