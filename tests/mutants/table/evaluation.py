@@ -4,6 +4,7 @@ from ..mutant import Mutant
 
 SHADOWS, FAST_PATH = "waves/shadows.py", "waves/skipping/fast_path.py"
 CHOOSER = "engine/synchronous/evaluation/chooser.py"
+GUARD = "engine/synchronous/effects/guard.py"
 REWRITTEN = "engine/synchronous/features/rewritten.py"
 
 TESTS = "tests/engine/synchronous/evaluation/test_evaluator.py"
@@ -58,5 +59,26 @@ MUTANTS = [
         "raise Refused(*GENERATES)",
         "return None",
         f"{TESTS}::test_generation_runs_once_and_as_it_is_written",
+    ),
+    Mutant(
+        "effects-hooks",
+        GUARD,
+        "includes_hooks=True",
+        "includes_hooks=False",
+        f"{TESTS}::test_a_forward_hook_collects_each_samples_activations_once",
+    ),
+    Mutant(
+        "effects-outlet",
+        GUARD,
+        "outlet := outlet_in(reach)",
+        "outlet := None",
+        f"{TESTS}::test_a_librarys_accumulator_gets_each_sample_once[pandas]",
+    ),
+    Mutant(
+        "effects-stop",
+        GUARD,
+        "raise _Stopped",
+        "pass",
+        f"{TESTS}::test_a_function_that_prints_does_so_once_for_each_batch",
     ),
 ]
