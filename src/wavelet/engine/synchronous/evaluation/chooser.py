@@ -28,8 +28,9 @@ _LAZY = Refusal(Code.LAZY_PARAMETERS, "the model has lazy parameters")
 _COMPILED = Refusal(Code.COMPILED, "a module is compiled")
 _TORCHS_ENCODER = Refusal(Code.NOT_FASTER, "an nn.TransformerEncoder in evaluation mode takes torch's own fused path")
 _TOO_MANY_KINDS = Refusal(Code.TOO_MANY_KINDS, f"more than {MAX_KINDS} differently structured batches were checked")
-_SAVED_BY_IMAGE_KERNELS, _SAVED_BY_OTHER_KERNELS = 0.3, 0.03
-"""The share of a forward's time that kernels are expected to save without skipping."""
+_SAVED_BY_IMAGE_KERNELS, _SAVED_BY_OTHER_KERNELS = 0.15, 0.03
+"""The share of a forward's time that kernels are expected to save without skipping. With twice the first share,
+MobileNetV2, EfficientNet-B0 and a ResNet on small images would get kernels, and lose 3 to 10%."""
 
 
 class EvaluationChooser(Chooser):
