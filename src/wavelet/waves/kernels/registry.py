@@ -29,7 +29,7 @@ def multiply(ledger: Ledger, func: Any, args: Sequence[Any], kwargs: dict[str, A
     """Return the result of a linear layer that skips tokens, by the first kernel that takes it, or else by torch."""
     if is_in_transform():  # a deferred layer runs where it is first read, and no kernel has rules for ``torch.func``
         return func(*args, **kwargs)
-    if ledger.has_shadows(args):
+    if ledger.evaluates and ledger.has_shadows(args):
         return func(*args, **kwargs)
     for kernel in KERNELS:
         if kernel.feature in ledger.parts and (result := kernel.multiply(ledger, func, args, kwargs)) is not None:

@@ -268,7 +268,7 @@ class Rewriting(TorchFunctionMode):
         if TOKENS not in self.ledger.parts:  # so nothing is deferred, counted or followed
             return of_kernel(func, args, kwargs)
         plain_args, plain_kwargs = computed((args, kwargs))
-        if self.ledger.has_shadows((*plain_args, *plain_kwargs.values())):
+        if self.ledger.evaluates and self.ledger.has_shadows((*plain_args, *plain_kwargs.values())):
             return None
         result = of_kernel(func, plain_args, plain_kwargs)
         if result is None:
