@@ -86,7 +86,7 @@ class BatchContext:
     @cached_property
     def padding(self) -> Padding:
         """Its real tokens."""
-        return Padding(self.batch, self.sides_of)
+        return Padding(self.batch, self.sides_of, evaluates=self.tuning.evaluates)
 
     def sides_of(self, samples: Any) -> list[Side]:
         """Return the `sides` of any samples. The batch and its copies, which forwards get, are searched only once."""

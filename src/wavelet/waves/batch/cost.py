@@ -45,8 +45,8 @@ PER_BYTE = 800
 MAX_MICROBATCHES = 16
 """More would save little further memory or padding, while each adds its overhead."""
 SHORT_EVALUATION = 2
-"""The first batches of an evaluator, which run plainly. Its check and its audit cost two to four batches, which an
-evaluation that ends this soon, such as Lightning's sanity check, would never win back."""
+"""The first batches of an evaluator, which run plainly. Its check and its audit cost up to ten batches, and more
+for a tiny model. An evaluation that ends this soon, such as Lightning's sanity check, would never win that back."""
 
 _THREADS_LIKE_MATRIX_UNIT = 8
 """Apple's multiplies as fast as 16 of those cores with any number of threads, but speeds up no other operator."""

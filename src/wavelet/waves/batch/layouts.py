@@ -29,6 +29,9 @@ from wavelet.waves.batch.rows import fields_of
 MASK = "attention_mask"
 MIN_SHARED = 0.05
 """The share of the real tokens below which verifying that prefixes are equal costs more than sharing them saves."""
+_MIN_SHARED_IN_EVALUATION = 0.5
+"""Shared prefixes are unpacked for every attention. An evaluation then follows the padding through each layer with
+`Shadows`, which costs more than a pair of answers can save by sharing its prompt."""
 
 
 class Indexes(NamedTuple):
@@ -166,9 +169,11 @@ class Padding:
 
     Attributes:
         features: its padded sequences of floats, each with the mask of its real positions.
+        min_shared: The share of the real tokens that must repeat a prefix for sharing to pay.
     """
 
-    def __init__(self, batch: Any, sides_of: FindSides) -> None:
+    def __init__(self, batch: Any, sides_of: FindSides, *, evaluates: bool = False) -> None:
+        self.min_shared = _MIN_SHARED_IN_EVALUATION if evaluates else MIN_SHARED
         self._padded_fields: list[tuple[Tensor, Tensor]] = []  # each with the mask of its real tokens
         self.features: list[tuple[Tensor, Tensor]] = []
         # For each padding id, and whether it pads on the left: whether that id occurs nowhere but in the padding.
@@ -263,7 +268,7 @@ class Padding:
         """Return that of the first ids, which are the prompts if the loss joins several fields."""
         if not self._ids:
             return None
-        layout = self.layout_of(self._ids[0], 0, min_shared=MIN_SHARED)
+        layout = self.layout_of(self._ids[0], 0, min_shared=self.min_shared)
         return layout if len(layout.shared) else None
 
     def _add(self, side: Side, fields: Mapping[str, Tensor]) -> None:

@@ -300,7 +300,7 @@ class FastPath:
             raise _LacksShadows(Code.READS_PADDING, "the forward has unpacked its tokens for the first time", TOKENS)
 
     def _skipping(self, ledger: Ledger, batch: Any, *, measuring: bool) -> Skipping:
-        padding = None if measuring else Padding(batch, self.sides_of)
+        padding = None if measuring else Padding(batch, self.sides_of, evaluates=self.evaluates)
         uses = PaddingUses(self.weight_names, self.verdict.read_paddings)
         return Skipping(ledger, padding, uses, is_on_gpu=self.is_on_gpu, early=self.early)
 

@@ -34,7 +34,7 @@ from wavelet._utils._torch.tensors import GROUPED_PRODUCT, base_of, tree_leaves,
 from wavelet._utils.blame import delegate
 from wavelet.devices.host import send
 from wavelet.devices.quantized import has_packed_weight
-from wavelet.waves.batch.layouts import MIN_SHARED, Layout, Padding
+from wavelet.waves.batch.layouts import Layout, Padding
 from wavelet.waves.kernels.registry import multiply
 from wavelet.waves.ledger import FUSED_HEADS, NEEDS_SKIPPED, PACKED_ATTENTION, PREFIXES, QUANTIZED, SELECTION, Ledger
 from wavelet.waves.operator_observer import is_write
@@ -277,16 +277,16 @@ class Skipping(TokenWise):
             return Layout(real, vocabulary, packs=packs, device=ids.device, ids=host_ids)
         name = self._uses.name_of_text(call, host_ids)
         return self._padding.layout_of(
-            host_ids, vocabulary, min_shared=self._min_shared(), packs=packs, device=ids.device, name=name
+            host_ids, vocabulary, min_shared=self._min_shared(self._padding), packs=packs, device=ids.device, name=name
         )
 
-    def _min_shared(self) -> float | None:
+    def _min_shared(self, padding: Padding) -> float | None:
         """Return the share of the tokens that must repeat a prefix for it to be shared; None to share nothing."""
         if PREFIXES not in self.ledger.parts:
             return None
         if self.ledger.is_trial:
             return 0  # a check must see sharing at work, however little it saves
-        return MIN_SHARED
+        return padding.min_shared
 
     def _linear(self, func: Any, args: Any, kwargs: Any) -> Any:
         """Handle ``F.linear(inputs, weight, bias)``, ``torch.addmm(bias, inputs, weight)`` and ``inputs @ weight``."""

@@ -29,8 +29,8 @@ _COMPILED = Refusal(Code.COMPILED, "a module is compiled")
 _TORCHS_ENCODER = Refusal(Code.NOT_FASTER, "an nn.TransformerEncoder in evaluation mode takes torch's own fused path")
 _TOO_MANY_KINDS = Refusal(Code.TOO_MANY_KINDS, f"more than {MAX_KINDS} differently structured batches were checked")
 _SAVED_BY_IMAGE_KERNELS, _SAVED_BY_OTHER_KERNELS = 0.15, 0.03
-"""The share of a forward's time that kernels are expected to save without skipping. With twice the first share,
-MobileNetV2, EfficientNet-B0 and a ResNet on small images would get kernels, and lose 3 to 10%."""
+"""The share of a forward's time that kernels are expected to save without skipping. The first share is low enough to
+leave light networks such as MobileNetV2 without kernels, whose host time they would not win back."""
 
 
 class EvaluationChooser(Chooser):
