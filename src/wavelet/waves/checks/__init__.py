@@ -1,1 +1,1 @@
-"""What all checks share: running the loss without a trace, comparing a candidate with a reference, and their timing."""
+"""Shared by all checks: running the loss without side effects, comparing two runs, and scheduling the next check."""

@@ -1,7 +1,7 @@
-"""Finding operators that couple samples or see trimmed padding, even where a check's values happen to agree.
+"""Detects operators that couple samples or read trimmed padding, even where a check's values happen to agree.
 
-A check runs the same forward on a whole and on its parts. Comparing the sizes that each operator has worked along
-shows what those dimensions hold:
+A check runs the same forward on a few samples together (the whole) and on their microbatches (the parts). Comparing the
+sizes that each operator has worked along shows what those dimensions hold:
 
 1. A size that is proportional to the number of samples holds the samples. Sorting or reordering along it couples them,
    although a tie or a factor of zero may hide that for now.
@@ -44,11 +44,11 @@ KIND_OF_FUNCTION: dict[Any, str] = {
     for owner in (torch, Tensor, F)
     if hasattr(owner, name)
 }
-"""The functions with which a loss calls these operators. A kind that no check has seen asks for one."""
+"""The kind of operator behind each of these torch functions. A kind that no check has seen triggers a check."""
 
 
 class _Extent(NamedTuple):
-    """One dimension that one call has worked along. The flags are those of a window."""
+    """A dimension of the input of a convolution, pooling or padding, and whether the call strides or pads along it."""
 
     size: int
     is_strided: bool = False
@@ -59,11 +59,11 @@ class Arrangements:
     """The operators of one forward that rank, reorder or slide a window.
 
     Attributes:
-        kinds: of all of them, as in `KIND_OF_FUNCTION`.
-        reorderings: for each kind, the sizes along which it has moved real numbers or drawn a permutation.
-        windows: the dimensions of convolutions, poolings and explicit padding, in the order of their calls.
-        pairings: the sizes of the comparisons of a column with an equally long row.
-        queues: the rows of the integer matrices that it has counted down.
+        kinds: The kinds of operator that were called, as named in `KIND_OF_FUNCTION`.
+        reorderings: For each kind, the sizes of the float dimensions that were reordered, or of the permutations drawn.
+        windows: The dimensions of convolutions, poolings and explicit padding, in the order of their calls.
+        pairings: The sizes of the comparisons of a column with an equally long row.
+        queues: The number of rows of each integer matrix that got a ``cumsum`` along its first dimension.
     """
 
     def __init__(self) -> None:
@@ -99,9 +99,12 @@ def counts_down_rows(values: Tensor, dim: Any) -> bool:
 
 
 def reordering_of_samples(whole: Arrangements, parts: Sequence[Arrangements], samples: Sequence[int]) -> str:
-    """Return the kind of an operator that breaks rule 1, 3 or 4, or an empty string. ``samples`` are the parts'."""
-    of_parts = (count in part.pairings for part, count in zip(parts, samples, strict=True) if count > 1)
-    if sum(samples) in whole.pairings and all(of_parts):
+    """Return the kind of an operator that breaks rule 1, 3 or 4, or an empty string.
+
+    ``samples`` holds the number of samples in each part.
+    """
+    parts_have_pairing = (count in part.pairings for part, count in zip(parts, samples, strict=True) if count > 1)
+    if sum(samples) in whole.pairings and all(parts_have_pairing):
         return "a pairwise comparison"
     if whole.queues and all(max(part.queues, default=0) < max(whole.queues) for part in parts):
         return "a running count"
@@ -117,7 +120,10 @@ def reordering_of_samples(whole: Arrangements, parts: Sequence[Arrangements], sa
 
 
 def strides_over_padding(whole: Arrangements, trimmed: Arrangements) -> bool:
-    """Whether rule 2 is broken. Windows that never reach beyond the end, as in wav2vec 2.0, do not break it."""
+    """Whether a strided window reads beyond the end of a trimmed sequence (rule 2).
+
+    Unpadded windows, as in wav2vec 2.0, never do.
+    """
     reaches_beyond_end = False
     for extent, trimmed_extent in zip(whole.windows, trimmed.windows, strict=False):
         if extent.size != trimmed_extent.size:
@@ -148,7 +154,7 @@ def _reordered_sizes(name: str, arguments: Mapping[str, Any]) -> list[int]:
 def _window_extents(name: str, arguments: Mapping[str, Any]) -> Iterator[_Extent]:
     if name == "convolution":
         values, num_dims = arguments["input"], arguments["weight"].dim() - 2
-        strides = [1] if arguments["transposed"] else arguments["stride"]  # which makes more positions, and skips none
+        strides = [1] if arguments["transposed"] else arguments["stride"]  # a transposed one skips no position
     else:
         values, num_dims = arguments["self"], int(name.partition("pool")[2][0])
         strides = arguments.get("stride") or arguments["kernel_size"]

@@ -1,4 +1,4 @@
-"""Raising on the host for the arguments with which a CUDA kernel would fail an assertion.
+"""Validates operator arguments on the host, so that a check never triggers a CUDA device-side assertion.
 
 On a CPU an index that is out of range raises, and the check that has met it is over. On a GPU it leaves the device
 unusable until the process ends. The plain loop may never have such an index: our own trials make it, when they take
@@ -22,7 +22,10 @@ _Arguments = Mapping[str, Any]
 
 
 def asserting_on_host(device: torch.device) -> AbstractContextManager[Any]:
-    """Surround a trial that has no sandbox. A bad argument then raises as on a CPU, before the kernel is launched."""
+    """Return a context in which a bad argument raises before its CUDA kernel is launched.
+
+    It is for trials that run outside a `Sandbox`, which validates arguments itself.
+    """
     return _HostAsserts() if device.type == "cuda" else nullcontext()  # type: ignore[no-untyped-call]
 
 
@@ -139,4 +142,4 @@ _FAULT_FINDERS: dict[str, Callable[[_Arguments], str]] = {
     "multinomial": _multinomial,
     "masked_scatter": _masked_scatter,
 }
-"""By the names of ATen operators without their outer underscores. Each returns what is wrong, or an empty string."""
+"""A validator for each ATen operator, named without outer underscores. It returns what is wrong, or an empty string."""

@@ -1,8 +1,8 @@
-"""Turning dropout off in a check, and leaving every other random mask as it is.
+"""Turns dropout off during a check, and leaves every other random mask as it is.
 
-On a CPU dropout is no operator of its own: it fills a tensor with ``bernoulli_(keep)``. A mask of the user's may be
-drawn in the same way, but choose what the loss is a mean over. Turning that one off would hide it from the check. So a
-mask counts as dropout only by what is done with it:
+On a CPU dropout is not a separate operator: it fills a tensor with ``bernoulli_(keep)``. A mask of the user's may be
+drawn in the same way, but choose what the loss is a mean over. Turning such a mask off would hide it from the check. So
+a mask counts as dropout only by what is done with it:
 
 1. It is drawn inside ``torch.nn``, which also has variants that scale in other ways, such as alpha dropout; or
 2. the next operator that uses it divides it by ``keep``, which gives it a mean of one; or
@@ -29,7 +29,7 @@ from wavelet._utils._torch.tensors import storage_id, tree_leaves
 _PASSES_OPERATORS_ON = ("torch._", "torch.utils.", "wavelet.waves.", "wavelet._utils.")
 """The modules whose frames lie between an operator's caller and the first dispatch mode."""
 _ROUNDING = 1e-6
-"""``keep`` may have passed through float32 on one of its two ways."""
+"""The relative tolerance between ``keep`` and a divisor, since either may have been rounded to float32."""
 
 
 class _Undecided(NamedTuple):
@@ -45,8 +45,8 @@ class DropoutMasks:
     """Follows the Bernoulli masks in one sandbox.
 
     Attributes:
-        undecided: the last mask, while it may still turn out to be no dropout.
-        has_drawn: whether any has.
+        undecided: The last mask, while it is not yet known whether it is dropout.
+        has_drawn: Whether any mask has turned out not to be dropout, and was drawn at random.
     """
 
     def __init__(self) -> None:
@@ -61,7 +61,7 @@ class DropoutMasks:
         return mask.fill_(keep)
 
     def before(self, name: str, args: tuple[Any, ...]) -> None:
-        """Decide on the last mask, given the operator that is about to run."""
+        """Decide whether the last mask is dropout, given the operator that is about to run."""
         assert self.undecided is not None
         if name == "detach" and saved_tensor_hooks() is not None:  # a hook saves an operand of the coming operator
             return
@@ -80,7 +80,7 @@ class DropoutMasks:
             self.undecided = self.undecided._replace(factors=args, product=result)
 
     def draw(self) -> None:
-        """Take the last mask for no dropout, if it is still undecided."""
+        """Treat the undecided mask, if any, as not being dropout: draw it at random and recompute its product."""
         if self.undecided is None:
             return
         mask, keep, factors, product = self.undecided
@@ -115,7 +115,10 @@ def _multiplies(name: str, args: tuple[Any, ...], mask: Tensor) -> bool:
 
 
 def _is_called_by_torch_nn() -> bool:
-    """The answer must not depend on the modes above the sandbox, which differ between the runs that are compared."""
+    """Whether ``torch.nn`` has called the running operator.
+
+    The answer must not depend on the modes above the sandbox, which differ between the runs that are compared.
+    """
     # With this frame in the list, a reference cycle would keep the tensors of all callers alive, beyond a budget.
     frames = [frame for frame, _ in traceback.walk_stack(sys._getframe(1))]
     modes = [depth for depth, frame in enumerate(frames) if frame.f_code.co_name == "__torch_dispatch__"]

@@ -1,4 +1,4 @@
-"""Reading what an object holds without running any of its code, such as a property or ``__getattr__``."""
+"""Reads an object's attributes without running any of its code, such as a property or ``__getattr__``."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def contents_of(cell: CellType) -> Any:
 
 
 def dict_of(owner: Any) -> Any:
-    """Return its ``__dict__`` without running the user's ``__getattribute__``."""
+    """Return an object's ``__dict__`` without running the user's ``__getattribute__``."""
     kind = type(owner)
     if issubclass(kind, type):
         return type.__getattribute__(owner, "__dict__")
@@ -30,7 +30,7 @@ def dict_of(owner: Any) -> Any:
 
 
 def own_attributes(owner: Any) -> Mapping[str, Any]:
-    """Return what an object itself holds under names, in slots too. No property runs, and it may be no copy."""
+    """Return an object's instance attributes, including slots. The result may be its live ``__dict__``."""
     is_class = issubclass(type(owner), type)
     try:
         held: Mapping[str, Any] = dict_of(owner)

@@ -1,7 +1,8 @@
-"""When a kind of batch is checked, and whether its loss still has the operators that were checked.
+"""Schedules the checks of each kind of batch, and detects a loss that uses operators which were not checked.
 
 A kind is checked at its first batch, and again after 8, 64, 512, ... batches, so the checks take an ever smaller share
-of a run. After an inconclusive check the next one comes 1, 4, 16, ... batches later, but never after a regular one.
+of a run. After an inconclusive check the next one comes 1, 4, 16, ... batches later, but never later than the next
+regular check.
 """
 
 from __future__ import annotations
@@ -16,12 +17,12 @@ from wavelet.waves.refusal import Code, Refused, Scope
 from wavelet.waves.stored import Key, StoredRecord
 
 FIRST_RECHECK = 8
-"""By then the weights have moved, so terms and adapters that start at zero have a gradient."""
+"""The batch of the second check. By then terms and adapters that start at zero have a gradient."""
 GROWTH = 8
 """The factor between regular checks, which makes three of them in a run of 300 steps."""
 FIRST_REGULAR_AUDIT = 64
-"""The batch of the first audit that no change has caused. An audit takes up to six steps, so with those of the first
-batch and of the first update, that is all that a run of a few hundred steps can afford."""
+"""The batch of the first audit that no change has caused. An audit takes up to six steps. A run of a few hundred steps
+can afford only this audit, beside the audits of its first batch and its first update."""
 _FIRST_LOOK, _LONGEST_WITHOUT_LOOK = 4, 64
 """Batch numbers for `next_look`. A look in vain costs at most a step, so a long run loses less than 2%."""
 _RETRY_GROWTH = 4
@@ -30,9 +31,9 @@ _RESHAPING = (
     *("View", "UnsafeView", "Reshape", "Clone", "Expand", "Alias"),
     *("Slice", "Squeeze", "Unsqueeze", "ToCopy", "AsStrided"),
 )
-"""The beginnings of the names of the nodes that come and go with a batch's shape."""
+"""The name prefixes of the autograd nodes whose presence depends on a batch's shape."""
 _OUTSIDE_CHECKS = {"CtcLossBackward1": "CtcLossBackward0"}
-"""Torch makes another node for these operators under a dispatch mode, as in a check, than in a real forward."""
+"""Maps a node that torch makes under a dispatch mode, as in a check, to the node that a real forward has."""
 
 
 @dataclass
@@ -40,10 +41,10 @@ class CheckSchedule(StoredRecord):
     """The timing of one check for one kind of batch.
 
     Args:
-        num_batches: how many such batches there have been.
-        due_at: the value of ``num_batches`` at the next check.
-        num_inconclusive: how many checks in a row were.
-        passed_at: the number of the batch at which the check last passed; None if no later one can withdraw that.
+        num_batches: The number of batches of this kind so far.
+        due_at: The value of ``num_batches`` at the next check.
+        num_inconclusive: The number of consecutive inconclusive checks.
+        passed_at: The number of the batch at which the check last passed; None if there is no pass to withdraw.
     """
 
     num_batches: Annotated[int, Key("seen")] = 0
@@ -71,7 +72,7 @@ class CheckSchedule(StoredRecord):
         self.num_batches += 1
 
     def wait_for_next_audit(self, period: int | None) -> None:
-        """Make one due after ``period`` batches, or for None at a growing distance."""
+        """Make the next audit due after ``period`` batches, or at a growing interval if that is None."""
         self.wait(period or max(FIRST_REGULAR_AUDIT, GROWTH * self.num_batches) - self.num_batches)
 
     def restart(self) -> None:
@@ -102,7 +103,7 @@ class CheckSchedule(StoredRecord):
     def postpone(self, scope: Scope = Scope.UNTIL_NEXT_CHECK, *, is_urgent: bool = False) -> None:
         """Set when the next check is due, after a pass or after a refusal with ``scope``.
 
-        One that ``is_urgent`` is due after 1, 2 and 4 batches too.
+        With ``is_urgent``, checks are due after 1, 2 and 4 batches too.
         """
         regular = self._next_regular(is_urgent=is_urgent)
         if scope is Scope.FOREVER:
@@ -123,7 +124,7 @@ class CheckSchedule(StoredRecord):
 
 
 def next_look(batch_number: int) -> int:
-    """Return the number of the batch at which a finding that there is nothing to gain expires.
+    """Return the number of the batch at which to look again for a gain, after finding none at ``batch_number``.
 
     The model or the loss may change meanwhile, as when layers are unfrozen or images are resized in stages. The looks
     come at the batches 4, 8, 16, 32 and 64, and then at every 64th.
@@ -134,7 +135,7 @@ def next_look(batch_number: int) -> int:
 
 
 def operators_of(graph: Graph) -> set[str]:
-    """Return the kinds of node in a graph, without those that come and go with the shapes."""
+    """Return the kinds of node in a graph, except the kinds that depend on the batch's shape."""
     names = (kind.__name__ for kind in graph.kinds)
     return {_OUTSIDE_CHECKS.get(name, name) for name in names if not name.startswith(_RESHAPING)}
 

@@ -1,4 +1,4 @@
-"""Warning of a loss that writes to an array or a container which is too large for a `LossState` to restore.
+"""Warns when a loss writes to an array or a container which is too large for a `LossState` to restore.
 
 Such data is nearly always a dataset that is only read. So only checks, audits and measurements compare it, and they
 keep checksums in place of the arrays.
@@ -24,20 +24,23 @@ from wavelet.waves.checks.reach import Named
 
 _MAX_BYTES = 2**30
 _MAX_ITEMS = 2**21
-"""How much of the arrays and of the containers is compared. Each takes some tenths of a second, as an audit does."""
+"""The most array bytes and container items that are compared. Each takes some tenths of a second, as an audit does."""
 _WORDS_PER_BLOCK = 2**14
 """A block and its factors stay in the processor's cache."""
 _FACTORS = numpy.random.PCG64(0).random_raw(_WORDS_PER_BLOCK) | numpy.uint64(1)
-"""Being odd, they let any change to one word change the sum. Being different, they notice values that swap places."""
+"""The checksum's multipliers. They are odd, so any change to one word shows, and distinct, so swapped words show."""
 
 _reported = WeakIdKeyDictionary()
-"""By the model, the names that have had their warning."""
+"""For each model, the names that were already warned about."""
 _is_watching = ContextVar("is_watching", default=False)
 
 
 @contextmanager
 def reporting_writes(state: LossState, model: nn.Module) -> Iterator[None]:
-    """Surround calls of the loss and the restoring of ``state``. Warn once of each name that has changed after that."""
+    """Warn, once per name, of large data that has changed when this context ends.
+
+    The context must cover both the calls of the loss and the restoring of ``state``.
+    """
     if _is_watching.get():  # the outer rehearsal will see the change, and hides the warnings of this one
         yield
         return
@@ -70,7 +73,7 @@ def _smallest(values: list[Named], size_of: Callable[[Any], int], size_left: int
 
 
 def _checksums(array: Any) -> list[int]:
-    """Return one for each block of an array of any type and strides."""
+    """Return a checksum for each block of an array of any type and strides."""
     array = numpy.asarray(array)
     items_per_block = max(1, _FACTORS.nbytes // max(1, array.itemsize))
     blocks: Any = numpy.nditer(

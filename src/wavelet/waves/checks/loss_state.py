@@ -1,4 +1,4 @@
-"""Undoing what a call of the loss function changes in the user's variables and objects, outside of the model's modules.
+"""Undoes what a call of the loss function changes in the user's variables and objects, outside of the model's modules.
 
 A check, an audit, a measurement or an abandoned attempt must leave no trace. Undoing only the tensors would be worse
 than undoing nothing: after ``cache[rows] = targets; seen.update(rows)``, the cache would be empty and count as filled.
@@ -6,7 +6,8 @@ So all that `Reach` finds is restored together:
 
 1. Variables of closures, globals and attributes get their earlier objects back.
 2. Lists, dicts, sets and deques get their items back. One that is too large to copy loses what was appended.
-3. Arrays get their values back, from the smallest on, as long as `MAX_BYTES` allows. `large_data` has the rest.
+3. Arrays get their values back, from the smallest on, as long as `MAX_BYTES` allows. `large_data` warns of writes to
+   the remaining arrays.
 4. The generators of Python, NumPy and torch get their states back.
 5. Tensors get their graphs back, but their values are not copied beforehand. Whoever watches the operators asks
    `LossState.holds` whether to log a write.
@@ -40,17 +41,17 @@ from wavelet.waves.module_contents import Withheld, are_identical, is_same
 from wavelet.waves.module_tree import ModuleTree
 
 MAX_BYTES = 2**24
-"""How much of the arrays that a loss reaches is copied in all. That takes a few milliseconds."""
+"""The total size of the reached arrays that are copied. Copying them takes a few milliseconds."""
 _NO_SOURCES_OF_DATA = (io.IOBase, weakref.ProxyType, weakref.CallableProxyType)
 """These have the methods of an iterator. But a file is nearly always a log, and a proxy has every method."""
 
 
 class LossState:
-    """The state that a loss function reaches, as it is now. As a context, it restores that at its end.
+    """A snapshot of the Python state that a loss function reaches. As a context manager, it restores that on exit.
 
     Attributes:
-        modules: those outside the model that it reaches.
-        large_arrays: those that it does not restore.
+        modules: The reached modules that are not part of the model.
+        large_arrays: The reached arrays that are too large to restore.
     """
 
     def __init__(self, loss: Any, model: nn.Module | ModuleTree) -> None:
@@ -78,13 +79,16 @@ class LossState:
 
     @property
     def large_containers(self) -> list[Named]:
-        """Those of which it restores only the end."""
+        """The containers that are too large to copy, so that only appending to them can be undone."""
         shards = [Named(name, shard) for name, group in self._shards for shard in group]
         return [*self._large_containers, *shards]
 
     @contextmanager
     def keeping_drain(self) -> Iterator[None]:
-        """Surround the drain of an asynchronous engine, which writes to its optimizer's groups and releases tensors."""
+        """Accept an asynchronous engine's drain into the saved state.
+
+        A drain writes to the optimizer's parameter groups, and releases withheld tensors.
+        """
         with without_modes():
             is_unchanged = [place.are_same(place.read(), saved) for place, saved in self._saved]
         yield
@@ -98,7 +102,7 @@ class LossState:
                     self._saved += [(place, place.read()) for place in places.of_tensor(*named)]
 
     def holds(self, storage: int | None) -> bool:
-        """Whether the storage with this id is that of a reached tensor."""
+        """Whether the storage with this id belongs to a reached tensor."""
         return storage in self._tensors
 
     def changed(self) -> str:
@@ -112,7 +116,7 @@ class LossState:
             return {place.name: _new_part(place.read(), saved) for place, saved in self._changes()}
 
     def restore(self) -> None:
-        """Undo those changes."""
+        """Undo the changes since the snapshot, except for writes to the values of tensors."""
         with without_modes():
             has_changed = False
             for place, saved in self._changes():
@@ -128,7 +132,10 @@ class LossState:
 
 
 def iterator_reached_by(loss: Any, model: nn.Module | ModuleTree) -> str:
-    """Return the name of an iterator that cannot be rewound, or an empty string. One of the user's own class can."""
+    """Return the name of an iterator that cannot be rewound, or an empty string.
+
+    Only an iterator whose class the user has defined can be rewound.
+    """
     return iterator_in(Reach(loss, ModuleTree.of(model)))
 
 
@@ -164,7 +171,10 @@ def _writable_arrays(values: list[Named]) -> Iterator[Named]:
 
 
 def _arrays_within_and_beyond_bound(values: list[Named]) -> tuple[list[Named], list[Named]]:
-    """The arrays in one container count together, so that no part of a dataset is copied."""
+    """Split the writable arrays into those that fit in `MAX_BYTES` and the rest.
+
+    The arrays in one container count together, so that no part of a dataset is copied.
+    """
     by_container: dict[str, list[Named]] = defaultdict(list)
     for named in _writable_arrays(values):
         by_container[named.name.partition("[")[0]].append(named)

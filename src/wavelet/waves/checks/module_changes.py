@@ -1,4 +1,4 @@
-"""Noticing and undoing what a forward changes in the model, and in any other module that the loss calls.
+"""Detects and undoes what a forward changes in the model, and in any other module that the loss calls.
 
 Modules outside the model, such as a teacher or a metric, are not known beforehand. Each gets its `Snapshot` just before
 the loss first uses it. There are three ways to find them: the loss function reaches them, a global hook sees their
@@ -40,13 +40,13 @@ class ModuleChanges:
     """The snapshots of the model and of the other modules that the loss has used so far.
 
     Args:
-        model: whose modules it starts with, or its tree.
-        others: modules outside the model that the loss is known to call.
+        model: The model, or its `ModuleTree`.
+        others: Modules outside the model that the loss is known to call.
         covers_model: False leaves out the model's own modules.
 
     Attributes:
-        called: the outermost modules outside the model that have joined it.
-        calls: by their ids, all modules that were called while it was `watching`.
+        called: The outermost modules outside the model that have a snapshot, and any DDP module that was refused.
+        calls: All modules that were called inside `watching`, by id.
     """
 
     def __init__(
@@ -68,11 +68,11 @@ class ModuleChanges:
 
     @property
     def modules(self) -> Iterable[nn.Module]:
-        """The model's, and all others that are known so far."""
+        """The model's modules, and all other modules that are known so far."""
         return self._seen.values()
 
     def named_parameters(self) -> Iterator[tuple[str, nn.Parameter]]:
-        """Yield the parameters of the model and of the modules that have joined it."""
+        """Yield the parameters of the model and of the modules in ``called``."""
         yield from self._tree.named_parameters
         for module in self.called:
             named = module.named_parameters(prefix=type(module).__name__)
@@ -112,7 +112,8 @@ class ModuleChanges:
         """Yield what has changed.
 
         Args:
-            by_value, waits: as for `Snapshot.changes`.
+            by_value: Whether to look at the parameters too, and compare the values of the copied tensors.
+            waits: False leaves the values on a GPU to `changed_on_gpu`, so that the host does not wait.
             strictly: False looks only at the buffers of the modules that were added later. A loss that updates a
                 metric only outside the check means to do so for each microbatch.
         """
@@ -123,7 +124,7 @@ class ModuleChanges:
                     yield change
 
     def changed(self, *, by_value: bool = True, strictly: bool = True, waits: bool = True) -> str:
-        """Return the name of the first of those `changes`, or an empty string."""
+        """Return the name of the first of the `changes`, or an empty string."""
         changes = self.changes(by_value=by_value, strictly=strictly, waits=waits)
         return next((change.name.strip(".") for change in changes), "")
 
@@ -154,7 +155,7 @@ class ModuleChanges:
         return next((change.name.strip(".") for change in counted), "")
 
     def changed_on_gpu(self, *, only_buffers: bool) -> Iterator[tuple[Change, Tensor]]:
-        """Yield what a call that has not waited left out: each tensor, and a flag on the GPU if it has changed."""
+        """Yield each GPU tensor that ``waits=False`` leaves out, with a flag on the GPU that says if it has changed."""
         for index, snapshot in enumerate(self._snapshots):
             counts_attributes = not only_buffers and index < self._num_known
             for change, differs in snapshot.changes_on_gpu():
@@ -162,14 +163,14 @@ class ModuleChanges:
                     yield change._replace(name=change.name.strip(".")), differs
 
     def restore(self, *, only_known: bool = False) -> None:
-        """Undo the changes, except for writes to parameters and to large tensors that are no buffers.
+        """Undo the changes, except for writes to parameters and to large tensors that are not buffers.
 
         ``only_known`` leaves out the modules that were added later.
         """
         for snapshot in self._snapshots[: self._num_known] if only_known else self._snapshots:
             if any(snapshot.changes(by_value=True)):
                 snapshot.restore()
-                remove_users_hooks(self._tree.parameters, self._first_hook)  # an attribute may have been their flag
+                remove_users_hooks(self._tree.parameters, self._first_hook)  # their "registered" flag may be undone
 
     def _before_call(self, module: nn.Module) -> None:
         key = id(module)
@@ -237,16 +238,16 @@ def is_outside_ddp(module: nn.Module, model_ids: Container[int]) -> bool:
 
 
 def first_other_change(changes: Iterable[Change]) -> str:
-    """Return the name of a change that is no kept value, or an empty string."""
+    """Return the name of the first change that is not a kept value, or an empty string."""
     return next((change.name.strip(".") for change in changes if not _is_kept_value(change)), "")
 
 
 def kept_values(changes: Iterable[Change]) -> dict[str, list[Any]]:
-    """Return copies of what these changes have kept, by the names of their places.
+    """Return copies of the kept values among the changes, by the name of the attribute or container that holds them.
 
     A whole batch has one forward, as in the plain loop, so it may keep any value that does not depend on skipped
     tokens. Only an audit can show that, so such a value must consist of numbers, which the audit compares. A changed
-    buffer, parameter, child or hook is no kept value.
+    buffer, parameter, child or hook is not a kept value.
 
     For example, ``self.accuracy = correct / total`` passes the audit. ``self.mean = hidden.mean()`` fails it, since
     that includes what stands in for the padding. ``self.last = Categorical(logits=scores)`` cannot be compared.
@@ -270,7 +271,7 @@ def _is_comparable(leaf: Any) -> bool:
 
 
 def _copied(leaf: Any) -> Any:
-    """A write in place is undone before the comparison."""
+    """Copy a tensor or an array, since in-place writes are undone before the audit compares it."""
     if isinstance(leaf, (numpy.ndarray, numpy.generic)):
         return torch.from_numpy(numpy.array(leaf))
     return leaf.detach().clone() if isinstance(leaf, Tensor) else leaf

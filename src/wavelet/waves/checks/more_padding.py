@@ -1,9 +1,9 @@
-"""Samples with far more padding than their batch has, on which an error that grows with the padding shows in full.
+"""Builds heavily padded samples for checks and audits, to expose errors that grow with the padding.
 
 A mean over the padded width is off by 2% if texts of 62 and 64 tokens are trimmed, which 16 bits hide. A later batch
 with shorter texts is off by half. So checks and audits also compare samples that are mostly padding.
 
-A model may reject any such samples, so there are three ways to make them, and the first that it takes counts:
+A model may reject any such samples, so there are three ways to make them, and the first that the model accepts is used:
 
 1. Short texts at a fixed width, which cost little.
 2. Texts of an eighth of the batch's own width. These stay within a table of positions that is nearly full.
@@ -27,14 +27,14 @@ from wavelet.waves.batch.padding import Fill, Side
 from wavelet.waves.batch.rows import Rows, fields_of, map_fields
 
 LEAST_GRADIENT = 0.01
-"""Such samples prove nothing if their gradient is below this part of the real one, as when two have become equal."""
+"""Padded samples prove nothing below this fraction of the real gradient, as when shortening has made two equal."""
 
 _FEW_TOKENS = 64
-"""Of all samples together, padding included. So few cost little more than a pass over the weights."""
+"""The total tokens of way 1, padding included. So few cost little more than a pass over the weights."""
 _SHORTER = 8
-"""How many times as wide as a shortened text its row is."""
+"""The ratio of the padded width to the length of a shortened text."""
 _WIDER, _LEAST_WIDER = 4, 2
-"""The same for a whole text, which costs more: at best, and at least."""
+"""The preferred and the smallest ratio of the padded width to the length of a whole text, which costs more."""
 _MIN_LENGTH = 3
 """A first token, a last one, and one that depends on the sample."""
 
@@ -49,7 +49,7 @@ class _Shape(NamedTuple):
 def with_more_padding(rows: Rows, indexes: list[int], sides: Sequence[Side], *, may_widen: bool) -> Iterator[Rows]:
     """Yield some samples of a batch in each of the three ways that differs from the earlier ones.
 
-    They never have more tokens than the batch. Unless they ``may_widen``, they are no wider than its longest text.
+    The samples never have more tokens than the batch. Without ``may_widen``, they are no wider than its longest text.
     """
     fields = fields_of(rows.batch)
     chosen = fields_of(rows.select(indexes))
@@ -61,7 +61,7 @@ def with_more_padding(rows: Rows, indexes: list[int], sides: Sequence[Side], *, 
 
 
 def fully_trimmed(sides: Sequence[Side]) -> list[Side]:
-    """Return the sides without the width that real microbatches keep, which would hide most of the difference."""
+    """Lower the sides' ``min_width``, since the padding that real microbatches keep would hide most of an error."""
     return [side._replace(min_width=_MIN_LENGTH) for side in sides]
 
 
@@ -91,7 +91,8 @@ def _lengths(side: Side, fields: Mapping[str, Tensor]) -> Tensor:
 def _pointers(sides: Sequence[Side], fields: Mapping[str, Tensor]) -> dict[str, int]:
     """Return the fields that may hold lengths or indexes of tokens, each with the side whose lengths are closest.
 
-    They must shrink with the texts. A class label may be taken for one, and then becomes another valid label.
+    They must shrink with the texts. A class label may be mistaken for such a field, and then becomes another valid
+    label.
     """
     lengths = [_lengths(side, fields) for side in sides]
     in_sides = {name for side in sides for name in side.fills}
@@ -99,7 +100,7 @@ def _pointers(sides: Sequence[Side], fields: Mapping[str, Tensor]) -> dict[str, 
     for name, field in fields.items():
         if name in in_sides or field.dtype not in (torch.int32, torch.int64) or field.dim() not in (1, 2):
             continue
-        fitting = [index for index, of_side in enumerate(lengths) if _is_within(on_host(field), of_side)]
+        fitting = [index for index, side_lengths in enumerate(lengths) if _is_within(on_host(field), side_lengths)]
         if fitting:
             pointers[name] = min(fitting, key=lambda index: int(lengths[index].sum()))
     return pointers
@@ -110,7 +111,7 @@ def _is_within(values: Tensor, lengths: Tensor) -> bool:
 
 
 def _beside(values: Tensor, field: Tensor) -> Tensor:
-    """Return values for a field's first dimensions on its device, and in a shape that broadcasts to its own."""
+    """Move values for a field's leading dimensions to its device, and reshape them to broadcast against it."""
     return send(values, field.device).view(*values.shape, *[1] * (field.dim() - values.dim()))
 
 
@@ -119,9 +120,9 @@ def _padded(batch: Any, sides: Sequence[Side], shapes: Sequence[_Shape], pointer
     fields = fields_of(batch)
     lengths = [_lengths(side, fields) for side in sides]
     changed = {}
-    for side, of_side, shape in zip(sides, lengths, shapes, strict=True):
+    for side, side_lengths, shape in zip(sides, lengths, shapes, strict=True):
         for name, fill in side.fills.items():
-            change = partial(_padded_field, fill=fill, left=side.left, lengths=of_side, shape=shape)
+            change = partial(_padded_field, fill=fill, left=side.left, lengths=side_lengths, shape=shape)
             changed[name] = derived(fields[name], change)
     for name, index in pointers.items():
         changed[name] = derived(fields[name], partial(_shifted, lengths=lengths[index], shape=shapes[index]))
@@ -129,7 +130,7 @@ def _padded(batch: Any, sides: Sequence[Side], shapes: Sequence[_Shape], pointer
 
 
 def _shifted(pointer: Tensor, *, lengths: Tensor, shape: _Shape) -> Tensor:
-    """Return where the tokens are that it has pointed at. Those that are gone count as the first after the gap."""
+    """Map token indexes into the shortened texts. A removed token maps to the first token after the gap."""
     kept = lengths.clamp(max=shape.length)
     in_tail = torch.maximum(pointer - _beside(lengths - kept, pointer), _beside(kept // 2, pointer))
     return torch.minimum(pointer, in_tail).to(pointer.dtype)

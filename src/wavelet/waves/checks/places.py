@@ -1,4 +1,4 @@
-"""Reading, comparing and writing back what a variable, a container, an array, a generator or a tensor holds.
+"""Reads, compares and restores the state of a variable, a container, an array, a generator or a tensor.
 
 No method of a user's class runs for that, since a ``__setitem__`` or a ``__setattr__`` may have further effects.
 """
@@ -31,7 +31,7 @@ _MAX_ELEMENTS_WITH_GRAPH = 4096
 
 
 class Place(NamedTuple):
-    """Something that can change, with the functions that read it, write it, and compare two readings."""
+    """A piece of mutable state, with the functions that read it, write it, and compare two readings."""
 
     name: str
     read: Callable[[], Any]
@@ -52,27 +52,27 @@ def of_cell(name: str, cell: CellType) -> Place:
 
 
 def of_global(name: str, variables: dict[str, Any]) -> Place:
-    """Return that of a global variable."""
+    """Return the place of a global variable."""
     return Place(name, partial(variables.get, name, UNSET), partial(_write_entry, variables, name))
 
 
 def of_attribute(name: str, owner: Any, attribute: str) -> Place:
-    """Return that of an attribute."""
+    """Return the place of an attribute."""
     return Place(name, lambda: own_attributes(owner).get(attribute, UNSET), partial(_write_attribute, owner, attribute))
 
 
 def of_container(name: str, container: Any) -> Place:
-    """Return that of all items of a container."""
+    """Return the place of all items of a container."""
     return Place(name, partial(_items_of, container), partial(_refill, container), _are_same_items)
 
 
 def of_large_container(name: str, container: Any) -> Place:
-    """Return that of its end, which is enough to take back what is appended to a long history."""
+    """Return the place of a container's length and last item, which is enough to undo appending to it."""
     return Place(name, partial(_end_of, container), partial(_shorten, name, container), _are_same_ends)
 
 
 def of_shards(name: str, shards: list[list[Any]]) -> Place:
-    """Return that of the ends of many lists."""
+    """Return one place for the lengths and last items of many lists."""
 
     def read() -> list[_End]:
         return [_End(len(shard), shard[-1:]) for shard in shards]
@@ -86,7 +86,7 @@ def of_shards(name: str, shards: list[list[Any]]) -> Place:
 
 
 def of_array(name: str, array: Any) -> Place:
-    """Return that of the values in an array of NumPy or of the standard library."""
+    """Return the place of the values in an array of NumPy or of the standard library."""
     if type(array) in FLAT_ARRAYS:
         return Place(
             name,
@@ -98,7 +98,7 @@ def of_array(name: str, array: Any) -> Place:
 
 
 def of_generator(name: str, value: Any) -> Place | None:
-    """Return that of a random generator's state; None for any other value."""
+    """Return the place of a random generator's state; None for any other value."""
     place = _of_generator(name, value)
     if place is None:
         return None
@@ -125,7 +125,7 @@ def _of_generator(name: str, value: Any) -> Place | None:
 
 
 def of_tensor(name: str, tensor: Tensor) -> Iterator[Place]:
-    """Yield those of its memory, which ``.data`` replaces, and of its graph, which ``total += loss`` extends."""
+    """Yield the places of a tensor's memory, which ``.data`` replaces, and its graph, which ``total += x`` extends."""
     yield Place(name, partial(getattr, tensor, "data"), partial(setattr, tensor, "data"), _have_same_memory)
     has_graph = tensor.grad_fn is not None
     is_view = base_of(tensor) is not None  # which cannot be detached in place
@@ -137,7 +137,7 @@ def of_tensor(name: str, tensor: Tensor) -> Iterator[Place]:
 
 
 def is_plain_tensor(value: Any) -> bool:
-    """Whether it is dense, and no parameter."""
+    """Whether a value is a dense ``Tensor`` with storage, and not a parameter or another subclass."""
     return type(value) is Tensor and value.layout == torch.strided and not value.is_nested and has_storage(value)
 
 
@@ -152,7 +152,7 @@ def length_of(container: Any) -> int:
 
 
 def warn_of_unrestored(name: str) -> None:
-    """Say that a call of the loss which does not count has left a change."""
+    """Warn that an extra call of the loss has made a change that cannot be undone."""
     warn(
         f"the loss changes {name!r}, which is too large to restore, so it has changed more often than in the plain "
         "loop. Change it outside the loss, or pass microbatches=1.",
@@ -187,12 +187,12 @@ def _write_attribute(owner: Any, name: str, value: Any) -> None:
 
 
 def _pairs_of(mapping: Any) -> Any:
-    """An ``OrderedDict`` keeps its order apart from that of the ``dict`` that it derives from."""
+    """Return a mapping's items in order. ``dict.items`` would miss the separate order of an ``OrderedDict``."""
     return OrderedDict.items(mapping) if issubclass(type(mapping), OrderedDict) else dict.items(mapping)
 
 
 def _library_class(container: Any) -> Any:
-    """Return the class whose methods to use. A library's subclass may keep an index of the items."""
+    """Return the container's nearest class that is not the user's. A library's subclass may index its items."""
     kind = type(container)
     if kind in CONTAINERS:
         return kind
@@ -200,7 +200,7 @@ def _library_class(container: Any) -> Any:
 
 
 def _items_of(container: Any) -> list[Any]:
-    """Return the items in their order; those of a dict as keys and values in turn."""
+    """Return the items in order. For a dict, keys and values alternate."""
     if issubclass(type(container), dict):
         return list(chain.from_iterable(_pairs_of(container)))
     return list(_library_class(container).__iter__(container))
@@ -219,7 +219,7 @@ def _refill(container: Any, items: Sequence[Any]) -> None:
 
 
 def _end_of(container: Any, *, without: int = 0) -> _End:
-    """Return its end, or the one that it would have ``without`` so many of its last items."""
+    """Return a container's length and last item, ignoring its last ``without`` items."""
     base = _library_class(container)
     length = base.__len__(container) - without
     if issubclass(base, dict):
@@ -258,7 +258,7 @@ def _are_same_ends(first: _End, second: _End) -> bool:
 
 
 def _have_same_bytes(first: numpy.ndarray[Any, Any], second: numpy.ndarray[Any, Any]) -> bool:
-    """Bytes are equal for equal NaNs too."""
+    """Compare bytes, since NaNs would differ as numbers."""
     return first.tobytes() == second.tobytes()
 
 

@@ -1,4 +1,4 @@
-"""The one way to run the loss on a few samples, and to compare two such runs, without leaving a trace.
+"""Runs the loss on a few samples without side effects, and compares the gradients of two such runs.
 
 The checks of splitting, of skipping and of microbatches inside modules differ only in what they run:
 
@@ -53,7 +53,7 @@ TOLERANCE = 5e-5
 TOLERANCE_ON_GPU = 3e-3
 """A GPU may multiply in TF32, which has 10 bits of mantissa."""
 TOLERANCE_IN_16_BITS = 4e-2
-"""bfloat16 has 7."""
+"""bfloat16 has 7 bits of mantissa."""
 FLOOR = 10
 """Once the checked samples are learned, their gradient and loss shrink, but their rounding errors do not. So a
 difference is measured against at least the size at the first check, divided by this."""
@@ -72,8 +72,9 @@ class Precision(NamedTuple):
     """How a check may compute in 16 bits.
 
     Args:
-        autocast: that of the real forwards, for a model that needs it, such as a 16-bit encoder with a float32 head.
-        may_widen: as for the `Sandbox`.
+        autocast: The autocast dtype of the real forwards. A check uses it only for a model that raises without it, such
+            as a 16-bit encoder with a float32 head.
+        may_widen: Whether there is memory to compute 16-bit products in float32.
     """
 
     autocast: torch.dtype | None
@@ -82,12 +83,12 @@ class Precision(NamedTuple):
 
 @dataclass
 class Probed(Generic[_Extra]):
-    """A forward that has passed rule 2.
+    """The result of a probed forward that had no forbidden side effect (rule 2).
 
     Args:
-        loss, extra: what it has returned.
-        graph: of the loss.
-        sandbox: in which it ran, and in which its backward will.
+        loss, extra: The two values that the forward has returned.
+        graph: The autograd graph of the loss.
+        sandbox: The sandbox in which the forward ran, and in which its backward will run.
     """
 
     loss: Tensor
@@ -96,20 +97,21 @@ class Probed(Generic[_Extra]):
     sandbox: Sandbox
 
     def cost(self, elements: int, saved_bytes: int) -> Cost:
-        """Return its cost, given the elements of its batch and the bytes of its activations."""
+        """Return the forward's cost, given the elements of its batch and the bytes of its activations."""
         return self.sandbox.cost(elements, saved_bytes)
 
 
 class Probe:
-    """Runs the forwards and backwards of one check; `probing` makes it.
+    """Runs the forwards and backwards of one check. `Checker._probing` makes one for each check.
 
     Args:
-        is_sharded: whether FSDP gathers weights in the forwards, and so changes the modules' attributes by itself.
+        is_sharded: Whether FSDP gathers weights in the forwards, and so changes the modules' attributes by itself.
 
     Attributes:
-        state: of the modules, before the check.
-        tolerance: for losses and gradients.
-        output_tolerance: for the other outputs, which may be in 16 bits although the loss is not.
+        state: The snapshots of the modules from before the check.
+        tolerance: The relative tolerance for losses and gradients.
+        output_tolerance: The relative tolerance for the other outputs, which may be in 16 bits although the loss is
+            not.
     """
 
     def __init__(self, model: nn.Module, device: Device, state: ModuleChanges, *, is_sharded: bool = False) -> None:
@@ -128,7 +130,7 @@ class Probe:
         self.output_tolerance = self.tolerance
 
     def expect_one_forward(self, loss_state: LossState, *, may_write_own_tensors: bool = False) -> None:
-        """Check a feature under which the loss still runs once for each batch, so each forward starts from this state.
+        """Start each forward from the current state, for a feature that still calls the loss once per batch.
 
         Otherwise the forwards stand for microbatches, which follow each other, and may draw nothing but dropout masks.
         ``may_write_own_tensors`` allows writes to the tensors that the function holds, as in ``correct += hits``.
@@ -213,7 +215,7 @@ class Probe:
         """Return a function that takes the arguments of ``torch.autograd.backward``, and returns the gradient.
 
         Raises:
-            Refused: this forward's backward cannot be probed.
+            Refused: This forward's backward cannot be probed.
         """
         project = projector(self._model, self.trained_graph(probed))
 
@@ -232,7 +234,7 @@ class Probe:
         return Comparison(self._model, reference, parts, first_norm / FLOOR)
 
     def gradient_error(self, reference: Projection, candidate: Projection, first_norm: float = 0.0) -> float:
-        """Return the relative difference of two gradients, or that of one parameter's if it is larger."""
+        """Return the relative difference of two gradients, overall or for the worst parameter, whichever is larger."""
         if not (reference or candidate):
             return 0.0
         overall, worst_parameter, _ = self.compare(reference, [candidate], first_norm).errors([1.0])
@@ -252,7 +254,7 @@ class Probe:
 
 
 def reaches_back(graph: Graph, first_node: int) -> bool:
-    """Whether a graph has a node that was made before the one with this number."""
+    """Whether a graph has a node that is older than the sequence number ``first_node``."""
     return any(node_number(node) < first_node for node in graph.nodes)
 
 
@@ -267,10 +269,10 @@ class Checker(CheckClock):
     """The base of the classes that check the engine's loss function.
 
     Args:
-        model, loss, device: the engine's.
-        others: where to note the modules outside the model that the loss calls, by their ids.
-        precision: as the engine's options say. An autocast around its call is found at each check.
-        has_one_forward: whether a batch with the checked feature does, as `Probe.expect_one_forward` says.
+        model, loss, device: The engine's model, loss function and device.
+        others: Receives the modules outside the model that the loss calls, by id.
+        precision: The precision that the engine's options set. The caller's own autocast is read at each check.
+        has_one_forward: Whether the checked feature calls the loss once per batch; see `Probe.expect_one_forward`.
         evaluates: Whether the function is evaluated without gradients, so that shadows verify what it writes.
     """
 
@@ -296,7 +298,7 @@ class Checker(CheckClock):
 
     @contextmanager
     def _probing(self, *, is_sharded: bool = False) -> Iterator[Probe]:
-        """Surround one check."""
+        """Yield the probe for one check, and undo the check's side effects afterwards."""
         kind = self._device.device.type
         callers_autocast = torch.get_autocast_dtype(kind) if torch.is_autocast_enabled(kind) else None
         self.count()

@@ -1,11 +1,11 @@
-"""Gradients as the check keeps them: a few numbers for each parameter, which still show any difference.
+"""Compresses gradients by random projection, and compares the compressed gradients.
 
 1. A vector or a small matrix is kept whole. Each row of a larger gradient is multiplied by one fixed random vector.
 2. That is linear, so the projections of microbatches add up exactly as their gradients do.
 3. Errors are measured overall and for each parameter, since a small parameter would vanish in the overall norm.
 
-For example, a gradient of shape (3072, 768) is kept as 3,072 numbers, so that the check can hold those of the whole
-batch and of all microbatches at once.
+For example, a gradient of shape (3072, 768) is kept as 3,072 numbers, so that the check can hold the gradients of the
+whole batch and of all microbatches at once.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from wavelet.waves.graph import Graph
 from wavelet.waves.refusal import Code, Refused
 
 Projection = dict[int, Tensor]
-"""By the id of each trained tensor."""
+"""A projected gradient for each trained tensor, by the tensor's id."""
 
 _KEPT_WHOLE = 4096
 """The most elements of a gradient that is not projected, as that would save little memory."""
@@ -36,20 +36,20 @@ _OF_WHOLE = 1e-3
 """A gradient that is only rounding, such as that of the bias of attention's keys, is measured against this part of the
 whole gradient's norm."""
 _OF_WHOLE_FOR_CHANNELS = 0.1
-"""Takes that place for a parameter with one number for each channel, if the image kernels have run. A later BatchNorm
+"""Replaces `_OF_WHOLE` for a parameter with one number per channel, if the image kernels have run. A later BatchNorm
 can cancel such a scale or shift. Its gradient is then the rounding error of a sum over all pixels, which the kernels
 add in another order, and has reached 2e-7 of the whole. This allows 5e-6, for larger images."""
 _WEIGHT_TO_BIAS = 10
-"""A bias's gradient may be only rounding too. It is measured against at least its layer's weight divided by this."""
+"""A bias's gradient may be only rounding too. It is measured against at least its weight's gradient divided by this."""
 _NEARLY_ZERO = 1e-300
 """Stands in for the norm when all gradients are zero."""
 
 
 def projector(model: nn.Module, graph: Graph) -> Callable[..., Projection]:
-    """Return a function that takes the arguments of ``torch.autograd.backward``, and leaves ``.grad`` as it is.
+    """Return a function like ``torch.autograd.backward`` that returns a `Projection` and leaves ``.grad`` unchanged.
 
     Raises:
-        Refused: the backward cannot be split.
+        Refused: The backward cannot be split.
     """
     leaves = {id(leaf): leaf for leaf in (*model.parameters(), *graph.leaves.values()) if leaf.requires_grad}
     # A hook that is not linear, such as one that clips, gives another sum when it sees each microbatch alone.
@@ -98,10 +98,11 @@ class Comparison:
     """Compares the gradient of some samples with weighted sums of their parts' gradients.
 
     Args:
-        model: the one that they belong to.
-        whole, parts: the gradients.
-        least: the smallest norm that differences are measured against.
-        has_image_kernels: whether the parts have used those kernels, which an audit also compares call by call.
+        model: The model that the gradients belong to.
+        whole: The reference gradient, of all samples together.
+        parts: The gradients whose weighted sum should equal the reference.
+        least: The smallest norm that differences are measured against.
+        has_image_kernels: Whether the parts have used the image kernels, which an audit also compares call by call.
     """
 
     def __init__(
@@ -133,7 +134,10 @@ class Comparison:
         self._parts = [concatenated(part) for part in parts]
 
     def errors(self, shares: Sequence[float]) -> tuple[float, float, int]:
-        """Return the relative error overall, the largest for one parameter on the same scale, and that one's id."""
+        """Return the overall relative error, the worst parameter's error on the same scale, and that parameter's id.
+
+        ``shares`` holds the weight of each part in the sum.
+        """
         weighted_parts = [share * part for share, part in zip(shares, self._parts, strict=True) if share]
         vectors = [sum(weighted_parts) - self._whole, self._whole, *weighted_parts]
         # The squared norms, with shape (vectors, parameters). Row 0 is the error, and the others are gradients.

@@ -1,4 +1,4 @@
-"""Noticing a forward that reads a random number in Python, as LayerDrop does, or mixes one into its data.
+"""Detects a forward that branches on a random number in Python, as LayerDrop does, or mixes one into its data.
 
 The plain loop decides once for the batch, and microbatches would each decide for themselves. No comparison of values
 shows that reliably, since all its forwards may happen to take the usual branch. The same holds for random numbers that
@@ -31,12 +31,12 @@ class RandomBranches:
     """Follows the tensors of one forward that depend on random numbers alone.
 
     Attributes:
-        is_found: whether Python has read one.
-        meets_data: whether one that is no dropout mask has met another tensor.
+        is_found: Whether Python has read the value of such a tensor.
+        meets_data: Whether such a tensor, other than a dropout mask, was combined with a tensor that is not random.
     """
 
     def __init__(self) -> None:
-        # For each of their storages, whether it holds numbers from 0 to 1 just as they were drawn.
+        # For the storage of each random tensor, whether it holds numbers from 0 to 1 just as they were drawn.
         self._is_uniform: weakref.WeakKeyDictionary[UntypedStorage, bool] = weakref.WeakKeyDictionary()
         self._dropout_masks: weakref.WeakSet[UntypedStorage] = weakref.WeakSet()
         self.is_found = False
@@ -49,7 +49,7 @@ class RandomBranches:
             self._dropout_masks.add(mask.untyped_storage())
 
     def add(self, name: str, args: Sequence[Any], result: Any) -> None:
-        """Note an ATen operator that is no view."""
+        """Note an ATen operator that is not a view."""
         if name in _DRAWS:
             self._mark(result, is_uniform=name in _UNIFORM or (name == "uniform_" and tuple(args[1:]) in ((), (0, 1))))
         elif self._is_uniform and self._are_random(args):
@@ -70,7 +70,7 @@ class RandomBranches:
                 self._dropout_masks.add(tensor.untyped_storage())
 
     def _is_drawn(self, value: Any) -> bool:
-        """Whether it is random, and no dropout mask."""
+        """Whether a value is a random tensor other than a dropout mask."""
         if not _is_dense(value):
             return False
         return value.untyped_storage() in self._is_uniform and value.untyped_storage() not in self._dropout_masks

@@ -1,14 +1,14 @@
-"""Finding the Python objects that a loss function can reach, by reading its code. Nothing is run.
+"""Finds the Python objects that a loss function can reach, by reading its code. Nothing is run.
 
 1. A function of the user's reaches its closure, its default arguments, its own attributes, and the globals and imports
    that its code names. `UsersModules` says which functions and classes are the user's.
 2. A module, a namespace, or an object, class or Python module of the user's, reaches the attributes that any reached
    code names. So a loss that is a method of a training script does not reach that script's data loader.
-3. A container reaches its items. One of the user's own class is such an object too.
+3. A container reaches its items. If the user has defined its class, rule 2 applies too.
 4. A library's object reaches only the attributes that code names right after it, as in ``self.args.weight``, since
-   restoring a part of a logger or of a queue would break it. One that holds only values reaches all of those.
+   restoring a part of a logger or of a queue would break it. An object that holds only plain values reaches them all.
 5. The functions that are running, such as the script's ``train``, are not part of the loss, even if it calls
-   ``model.train()``. A decorator of the loss is, even if it also surrounds one of those.
+   ``model.train()``. A decorator of the loss is, even if it also wraps a running function.
 6. Code names no layer of a list. So the user's classes of layers are reached wherever they are, and so is each layer
    that holds more than a `Snapshot` restores. Following all layers would slow every batch.
 7. Containers are opened from the smallest to the largest, as long as `MAX_ITEMS` allows. The others are data.
@@ -57,22 +57,22 @@ __all__ = ["UNSET", "Named", "Owner", "Reach", "contents_of", "dict_of", "own_at
 CONTAINERS = (dict, list, set, deque)
 """The containers that can be written."""
 FLAT_ARRAYS = (array.array, bytearray)
-"""Those of the standard library, which can grow."""
+"""The standard library's array types, which can grow."""
 MAX_ITEMS = 2**17
 """How many items of containers a loss reaches in all. Copying and comparing them takes a few milliseconds."""
 
 _ITEMS_PER_OBJECT = 100
 """Looking into an object costs as much as copying so many numbers or texts."""
 _MIN_SHARDS = 100
-"""Looking into so many lists one by one takes as long as all else."""
+"""From this many lists on, they may count as one group of shards. Opening each would take as long as all else."""
 _MAX_LINKS = 4
-"""How often one attribute is followed in a row of objects. A linked list has no container at which rule 7 ends it."""
+"""How often one attribute is followed in a chain of objects. A linked list has no container at which rule 7 ends it."""
 _SCALARS = frozenset({type(None), bool, int, float, complex, str, bytes})
 _ARRAYS_AND_GENERATORS = numpy.ndarray, numpy.random.Generator, numpy.random.RandomState, random.Random, torch.Generator
 _NAMESPACES = SimpleNamespace, argparse.Namespace, threading.local
 _WRAP_CONTAINERS = UserDict, UserList, ChainMap
 _WRAPPED_CONTAINERS = AttributeNames({"data", "maps"})
-"""The attributes in which those keep their items."""
+"""The attributes in which the classes of `_WRAP_CONTAINERS` keep their items."""
 _HOLD_STATE = (*_ARRAYS_AND_GENERATORS, *FLAT_ARRAYS, *_NAMESPACES, *_WRAP_CONTAINERS, *CONTAINERS, Iterator, tuple)
 """What a layer's forward may change, and a `Snapshot` does not look into."""
 _SAMPLED_ITEMS, _SAMPLED_DEPTH = 4, 3
@@ -81,11 +81,11 @@ _ALL_ATTRIBUTES = AllAttributeNames()
 _LIGHTNING_SCHEDULERS = frozenset({"lr_schedulers", "lr_scheduler_configs"})
 _LIGHTNING_OPTIMIZERS = frozenset({"optimizers", "param_groups"})
 _LIGHTNING_STRATEGY = "_trainer", "_accelerator_connector", "strategy"
-"""Where the accessors with those names find a module's objects. They are a library's code, which is not read."""
+"""The path from a Lightning module to its schedulers and optimizers. Its accessors are library code, and not read."""
 _GRADIENT_UTILITIES = frozenset({"clip_grad_norm_", "clip_grad_value_", "clip_gradients"})
 """The functions of torch and Lightning that read ``.grad``."""
 _LIGHTNING_GRAD_NORM = frozenset({("utilities", "grad_norm"), ("grads", "grad_norm"), ("", "grad_norm")})
-"""One more, behind its modules or in an import. Its name alone often stands for a number."""
+"""Lightning's ``grad_norm``, named after its module or in an import. The name alone often stands for a number."""
 
 
 class Named(NamedTuple):
@@ -105,17 +105,17 @@ class Owner(NamedTuple):
 
 
 class Reach:
-    """What a loss function and the model's own forward reach.
+    """The objects that a loss function and the model's own forward can reach.
 
     Attributes:
-        values: all that is no number, text or container, each once.
-        containers, large_containers: those within the bound of rule 7, and the others.
-        shards: groups of many lists that together exceed that bound, each under the name of its container.
-        cells: of the closures.
-        global_names: each with the dict of globals that has it or will get it.
-        owners: the objects with attributes, except for the model's modules, which a `Snapshot` restores.
-        unrestored: the objects of libraries that hold more than values, and so fall under rule 4.
-        users: tells the user's classes from those of libraries.
+        values: Each reached object other than a number, a string or a container, once.
+        containers, large_containers: The mutable containers within `MAX_ITEMS`, and those beyond it.
+        shards: Groups of many lists that together exceed `MAX_ITEMS`, each under the name of its container.
+        cells: The closure cells of the reached functions.
+        global_names: The name of each reached global, with the dict of globals that has it or will get it.
+        owners: The objects with attributes, except for the model's modules, which a `Snapshot` restores.
+        unrestored: The library objects that hold more than plain values, and so are reached only in part (rule 4).
+        users: Tells the user's code from library code.
     """
 
     def __init__(self, loss: Any, tree: ModuleTree) -> None:
@@ -152,7 +152,7 @@ class Reach:
 
     @property
     def names(self) -> CodeNames:
-        """All that the reached code names."""
+        """The globals, attributes and imports that the reached code names."""
         return self._names
 
     def named_among(self, attributes: Mapping[str, Any]) -> set[str]:
@@ -166,7 +166,7 @@ class Reach:
         return any(_names_gradients(names_in(code)) for code in codes)
 
     def _layers(self) -> Iterator[Named]:
-        """Yield the model, what rule 6 adds, and the layers' hooks if those count."""
+        """Yield the model, the layers and classes of rule 6, and the forward hooks if they count as user code."""
         yield Named("model", self._tree.root)
         if self._code.includes_hooks:
             yield from (Named("hook", hook) for layer in self._tree.modules for hook in forward_hooks_of(layer))
@@ -221,7 +221,7 @@ class Reach:
             self._add_object_of_library(named)
 
     def _add_unnamed_state(self, named: Named) -> None:
-        """Apply rules 8 and 9."""
+        """Reach state that no code names: in optimizers, schedulers and objects that compute names (rules 8, 9)."""
         if issubclass(type(named.value), Optimizer):
             self._add_settings(named)
         elif self._reaches_all_attributes(named.value):
@@ -229,7 +229,7 @@ class Reach:
             self._follow_attributes(named, _ALL_ATTRIBUTES)
 
     def _reaches_all_attributes(self, value: Any) -> bool:
-        """Whether it is a scheduler of rule 8, or an object of rule 9."""
+        """Whether a value is a library's scheduler (rule 8), or computes the names of its attributes (rule 9)."""
         kind = type(value)
         if issubclass(kind, (FunctionType, type, Tensor, nn.Module)) or value is self._code.owner:
             return False
@@ -239,14 +239,17 @@ class Reach:
         return self._computes_names[id(kind)] or self._is_scheduler(value)
 
     def _is_scheduler(self, value: Any) -> bool:
-        """Those of torch, timm and Accelerate share no base class. Each has a ``step``, and holds its optimizers."""
+        """Whether a value is a library's learning-rate scheduler.
+
+        The schedulers of torch, timm and Accelerate share no base class. Each has a ``step``, and holds its optimizers.
+        """
         stepping = [base for base in type(value).__mro__ if "step" in vars(base)]
         if all(self._is_users_class(base) or base.__module__.startswith("wavelet.") for base in stepping):
             return False
         return not own_attributes(value).keys().isdisjoint({"optimizer", "optimizers"})
 
     def _add_settings(self, optimizer: Named) -> None:
-        """Apply rule 8 without opening the lists of parameters, which would slow every batch."""
+        """Reach the settings of an optimizer's groups (rule 8). Opening their parameters would slow every batch."""
         held = own_attributes(optimizer.value)
         self._pending.append(Named(f"{optimizer.name}.optimizer", held.get("optimizer")))  # the one inside a wrapper
         for index, group in enumerate(held.get("param_groups", ())):
@@ -277,7 +280,7 @@ class Reach:
             self._pending.append(Named(f"a default argument of {function.__name__}", default))
 
     def _add_owner(self, owner: Named) -> None:
-        """Apply rule 2."""
+        """Reach each attribute of an object that any reached code names (rule 2)."""
         self._with_any_name.append(owner)
         if id(owner.value) not in self._tree.by_id:
             self.owners.append(Owner(*owner, self._names.assigned))
@@ -287,7 +290,7 @@ class Reach:
         self._follow_attributes(owner, self._names.attributes)
 
     def _add_object_of_library(self, owner: Named) -> None:
-        """Apply rule 4. Wavelet's own objects change in every call."""
+        """Reach into a library's object (rule 4). Wavelet's own are left out, since they change in every call."""
         held = own_attributes(owner.value)
         if not held or type(owner.value).__module__.startswith("wavelet."):
             return
@@ -335,7 +338,7 @@ class Reach:
                 self._pending.append(Named(f"{owner.name}.{attribute}", value))
 
     def _open(self, container: Named) -> None:
-        """Apply rule 7. The objects in a container are reached all together or not at all."""
+        """Open a container if it fits in `MAX_ITEMS` (rule 7). Its objects are reached all together or not at all."""
         name, value = container
         base = _builtin_base(type(value))
         length = base.__len__(value)
@@ -397,7 +400,7 @@ def _are_shards(items: list[Any]) -> bool:
 
 
 def _builtin_base(kind: type) -> Any:
-    """Return the container of Python's from which a class derives. Its methods run no code of the user's."""
+    """Return the built-in container from which a class derives. Its methods run no code of the user's."""
     return next(base for base in (*CONTAINERS, tuple) if issubclass(kind, base))
 
 
@@ -415,7 +418,7 @@ def _classes_of(kind: type) -> Iterator[Named]:
 
 
 def _is_value(value: Any, depth: int) -> bool:
-    """Whether it is a number, a text, an array or a generator, or a container that begins with such."""
+    """Whether a value is a number, string, array or generator, or a container whose first items are."""
     kind = type(value)
     if not issubclass(kind, (*CONTAINERS, tuple)):
         return kind in _SCALARS or issubclass(kind, (int, float, str, Tensor, *_ARRAYS_AND_GENERATORS))

@@ -1,4 +1,4 @@
-"""Calls of the loss that do not count: those of checks, audits and measurements. They leave no trace but their time."""
+"""Undoes the side effects of the extra loss calls that checks, audits and measurements make, and times those calls."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def rehearsal(
 ) -> Iterator[SavedState]:
     """Set the gradients aside. Afterwards restore them, the random state, the modules and all that ``loss`` reaches.
 
-    The modules are the model's, the ``others`` and, if it ``watches``, any that were called.
+    The restored modules are the model's, the ``others`` and, with ``watches``, any module that was called.
     """
     parameters = list(model.parameters())
     loss_state = LossState(loss, model)
@@ -67,11 +67,12 @@ def is_in_rehearsal() -> bool:
 
 
 class CheckClock:
-    """The base of all that make such calls.
+    """The base class that counts and times an object's checks, audits or measurements.
 
     Attributes:
-        checking: whether it is making one.
-        num_checks, seconds: how many checks or audits it has run, and how long they and its measurements took.
+        checking: Whether a check, an audit or a measurement is running.
+        num_checks: The number of checks or audits so far.
+        seconds: The total time of the checks, audits and measurements.
     """
 
     checking = False
@@ -80,7 +81,7 @@ class CheckClock:
 
     @contextmanager
     def timing(self, phase: Phase) -> Iterator[None]:
-        """Surround the calls."""
+        """Set ``checking`` inside this context, and add its duration to ``seconds``."""
         started = time.perf_counter()
         self.checking = True
         try:

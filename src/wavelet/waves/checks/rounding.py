@@ -1,4 +1,4 @@
-"""Measuring how much of a difference rounding can explain, by running the plain loop with other rounding errors.
+"""Measures how much of a difference rounding can explain, by running the plain loop with other rounding errors.
 
 Each product's columns are scaled by factors that differ from one in the last few bits. Usually that hardly shows. But
 a ReLU whose input is nearly zero may switch, and a gradient that is what is left of larger terms may change a lot.
@@ -25,23 +25,23 @@ from wavelet.waves.outputs import leaves_of
 from wavelet.waves.refusal import Code, Mismatch, Scope
 
 Measurements = dict[int, Mapping[str, float]]
-"""By the sign of the disturbance, how far each result has moved."""
+"""For each sign of the disturbance, the relative change of each named result."""
 
 _MARGIN = 3
 """How many times the plain loop's own difference under other rounding still counts as rounding."""
 _MAX_ROUNDING = 1e-2
 """If rounding alone moves a result by more, a fault could hide in it, so a comparison shows nothing."""
 _MAX_ROUNDING_IN_16_BITS = 0.2
-"""Takes its place where the ordinary tolerance is already larger."""
+"""Replaces `_MAX_ROUNDING` where the ordinary tolerance is already larger."""
 _PRODUCTS = frozenset({"mm", "addmm", "bmm", "baddbmm", "convolution"})
 _UNITS_IN_LAST_PLACE = 4
-"""Of the disturbance in 32 and 64 bits. That is about the error of a sum of a thousand terms."""
+"""The size of the disturbance in 32 and 64 bits. That is about the error of a sum of a thousand terms."""
 _UNITS_IN_16_BITS = 0.5
-"""Those sums are kept in 32 bits, and rounded once."""
+"""The size of the disturbance in 16 bits, where sums are kept in 32 bits, and rounded once."""
 
 
 class OtherRounding(EagerDispatchMode):
-    """Disturbs all products. A ReLU that is about to switch does so with one ``sign`` or with the other."""
+    """Perturbs the last bits of every product. A ReLU input near zero flips with one ``sign`` or the other."""
 
     def __init__(self, sign: int) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
@@ -77,8 +77,8 @@ class MeasuredRounding:
     """How far rounding moves the results of one reference run. It repeats that run only when needed, at most thrice.
 
     Args:
-        repeat: runs the reference again in the given mode, if any, and returns each result's relative difference.
-        measured: what it has returned so far, to which this adds.
+        repeat: Runs the reference again in the given mode, if any, and returns each result's relative difference.
+        measured: The earlier results of ``repeat``. New results are added to this dict.
     """
 
     def __init__(
@@ -101,12 +101,12 @@ class MeasuredRounding:
         """Return the tolerance by which to judge a result: the usual one, unless rounding explains why that fails.
 
         Args:
-            result: its name, as ``repeat`` returns it.
-            tolerance: the usual one.
-            matches: tells whether the candidate's result is within a given tolerance of the reference's.
+            result: The name of the result, as ``repeat`` returns it.
+            tolerance: The usual relative tolerance.
+            matches: Tells whether the candidate's result is within a given tolerance of the reference's.
 
         Raises:
-            TooMuchRounding, NotRepeatable: the candidate can neither pass nor fail.
+            TooMuchRounding, NotRepeatable: The candidate can neither pass nor fail.
         """
         if matches(tolerance):
             return tolerance
@@ -125,10 +125,10 @@ class MeasuredRounding:
         return min(measured, limit)
 
     def tolerance_in_check(self, result: str, tolerance: float, matches: Callable[[float], bool]) -> float:
-        """Do the same for a check, which fails closed. It spends no runs on a difference that could never pass.
+        """Like `tolerance_for`, but a check fails when in doubt, and spends no runs on a difference that cannot pass.
 
         Raises:
-            Mismatch: there is too much rounding.
+            Mismatch: Rounding is so large that a fault could hide in it.
         """
         if not matches(_MAX_ROUNDING_IN_16_BITS):
             return tolerance

@@ -1,4 +1,4 @@
-"""Choosing the few samples of a batch on which a check runs."""
+"""Chooses the few samples of a batch on which a check runs."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def with_labels(rows: Rows, order: list[int]) -> list[int]:
 
 
 def shortest_with_labels(rows: Rows, sides: Sequence[Side], count: int) -> list[int]:
-    """Return so many short samples in the order of the batch, and prefer those that have labels."""
+    """Return the indexes of the ``count`` shortest samples, in batch order, preferring samples that have labels."""
     order = shortest_first(rows, sides)
     return sorted(list(dict.fromkeys([*with_labels(rows, order), *order]))[:count])
 

@@ -1,4 +1,4 @@
-"""Running the loss function for a check: without dropout, side effects or kept activations.
+"""Runs the loss function for a check: without dropout, side effects or kept activations.
 
 The sandbox is a dispatch mode, so it sees each operator before that runs. Its rules:
 
@@ -58,7 +58,7 @@ _COPIES = ("clone", "cat", "stack", "index", "index_select", "gather", "embeddin
 """Operators that only move values, so that a result in 16 bits is exact unless an input has 32."""
 _READ_WEIGHTS = ("mm", "addmm", "convolution")
 _DEFAULT_KEEP = 0.5
-"""Of ``bernoulli_`` without an argument."""
+"""The default probability of ``bernoulli_``."""
 
 
 @contextmanager
@@ -75,7 +75,7 @@ class DroppedActivations(torch.autograd.graph.saved_tensors_hooks):
     """Makes a forward as cheap in memory as ``no_grad`` does, while it takes the path that it takes in training.
 
     Attributes:
-        bytes: of the activations that it would have kept.
+        bytes: The size of the activations that the forward would have saved for its backward.
     """
 
     def __init__(self, model: nn.Module) -> None:
@@ -139,22 +139,23 @@ def _describe(func: Any) -> _Operator:
 
 
 class Sandbox(EagerDispatchMode):
-    """Surrounds one forward and, after `end_forward`, its backward.
+    """The dispatch mode for one checked forward and, after `end_forward`, its backward.
 
     Args:
-        model: whose tensors a refusal names.
-        lets_fsdp_work: whether FSDP may gather and free weights, since all ranks check together.
-        allows_writes: whether what rule 1 undoes is no reason to refuse, as in an audit.
-        may_write: tells whether that holds for a write to one tensor.
-        may_widen: whether there is memory for the copies of rule 5, which a budget has not measured.
+        model: The model, used to name a written tensor and to notice frozen parameters.
+        lets_fsdp_work: Whether FSDP may gather and free weights, since all ranks check together.
+        allows_writes: Whether writes and draws (rule 1) are only undone and not refused, as in an audit.
+        may_write: Tells whether a write to the given tensor is only undone and not refused.
+        may_widen: Whether there is memory for float32 copies of 16-bit operands, which a budget has not measured.
 
     Attributes:
-        counts, arrangements, random_branches: of the forward's operators.
-        freezes: whether the forward freezes trained parameters for a while, as PEFT's ``disable_adapter`` does.
-        has_rounded: whether anything was computed in 16 bits.
-        casts_weights: whether the forward has made 16-bit copies of weights, under an autocast of its own.
-        has_dropout: whether it has turned any off.
-        has_own_generator, written: whether rule 1 has undone a draw, and the ids of the storages that it has restored.
+        counts, arrangements, random_branches: What was recorded about the forward's operators.
+        freezes: Whether the forward freezes trained parameters for a while, as PEFT's ``disable_adapter`` does.
+        has_rounded: Whether anything was computed in 16 bits.
+        casts_weights: Whether the forward has made 16-bit copies of weights, under an autocast of its own.
+        has_dropout: Whether the sandbox has turned any dropout off.
+        has_own_generator: Whether the loss has drawn from a generator of the user's.
+        written: The ids of the storages from outside the sandbox that were written, and are restored on exit.
     """
 
     supports_higher_order_operators = True  # so that it can refuse them by name
@@ -175,7 +176,7 @@ class Sandbox(EagerDispatchMode):
         self._may_write = may_write
         self._widens = may_widen and processor.lacks_16_bit_units()
         self._trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
-        self._allocated: set[int] = set()  # the ids of storages, as in the next
+        self._allocated: set[int] = set()  # the ids of storages, as in `_rounded`
         self._rounded: set[int] = set()
         self._masks = DropoutMasks()
         self._is_in_forward = True
@@ -270,7 +271,10 @@ class Sandbox(EagerDispatchMode):
         return self.random_branches.meets_data or self._masks.has_drawn
 
     def ignore_gradients_of(self, leaves: Sequence[Tensor]) -> None:
-        """Allow writes to their ``.grad``, which the caller drops. A wave's thread allocates it outside the sandbox."""
+        """Allow writes to the ``.grad`` of these leaves, which the caller drops.
+
+        A wave's thread allocates it outside the sandbox.
+        """
         self._ignored_leaves = leaves
 
     def has_made(self, tensor: Tensor) -> bool:
@@ -383,7 +387,7 @@ def _may_be_dropout_mask(arguments: dict[str, Any]) -> bool:
 
 
 def _dropout_rates_in(operator: _Operator, arguments: dict[str, Any]) -> list[str]:
-    """Name those of a dropout that is an operator of its own, or part of a fused attention or recurrent kernel."""
+    """Return the names of the nonzero dropout rates of a dropout operator, or a fused attention or recurrent kernel."""
     names = ("p",) if operator.name == "native_dropout" else ("dropout", "dropout_p")
     return [name for name in names if arguments.get(name)]
 

@@ -21,7 +21,8 @@ CALLED_WITHOUT_NAME = _OPERATOR_METHODS | {
     *("__bool__", "__int__", "__index__", "__float__", "__complex__", "__array__"),
     *("__round__", "__trunc__", "__floor__", "__ceil__"),
 }
-"""The methods that code runs without naming them. Those that make, copy or print an object would name all it holds."""
+"""The methods that code runs without naming them. Creating, copying and printing are left out, since those methods
+would name every attribute of an object."""
 _COMPUTE_NAMES = frozenset({"getattr", "setattr", "delattr", "vars", "__dict__", "__setattr__"})
 """With these an operator method turns its argument into the name of an attribute."""
 

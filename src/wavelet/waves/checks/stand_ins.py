@@ -19,11 +19,11 @@ class StandIns(enum.Enum):
     """The values that an audit puts at skipped tokens."""
 
     OUTLIERS = enum.auto()
-    """Beyond those of all real tokens."""
+    """Values outside the range of the real tokens."""
     EXTREMES = enum.auto()
-    """The largest or the smallest of them."""
+    """The largest or the smallest value among the real tokens."""
     USUAL = enum.auto()
-    """As outside of audits: those of a real token, or zeros in attention's output."""
+    """As outside of audits: the values of a real token, or zeros in attention's output."""
 
 
 def write_stand_ins(stand_ins: StandIns | None, dense: Tensor, layout: Layout, token_dims: int = 1) -> None:

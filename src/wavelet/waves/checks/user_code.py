@@ -1,9 +1,9 @@
-"""Where the user's code is, which code counts as the user's, and which globals and attributes it names.
+"""Tells the user's code from library code, and reads from bytecode which globals and attributes it names.
 
-1. Code outside the standard library and the installed packages does.
-2. So do the Python modules that define the loss function and the classes of its owner, wherever they are installed.
+1. Code outside the standard library and the installed packages is the user's.
+2. So are the Python modules that define the loss function and the classes of its owner, wherever they are installed.
    The owner is the object whose method the loss is, such as a trainer of TRL, and keeps state as a user's object does.
-3. Those of torch, of the standard library and of Wavelet never do.
+3. The modules of torch, the standard library and Wavelet are never the user's.
 """
 
 from __future__ import annotations
@@ -32,23 +32,23 @@ _LIBRARY_FOLDERS = (
     Path(__file__).parents[2],
 )
 _LIBRARY_FILES = ("<frozen ", *(f"{folder}{os.sep}" for folder in _LIBRARY_FOLDERS))
-"""How their names begin."""
+"""The path prefixes of library files."""
 _NEVER_USERS = frozenset({"torch", "wavelet", *sys.stdlib_module_names})
 _MAX_REMEMBERED_FUNCTIONS = 4096
 """More than a loss reaches. There is a limit since a program may compile functions without end."""
 _ONLY_COPY = frozenset({"COPY", "DUP_TOP", "EXTENDED_ARG"})
-"""These may stand between an object and its attribute, as in an augmented assignment."""
+"""The bytecode instructions that may stand between an object and its attribute, as in an augmented assignment."""
 
 
 class UserCode(NamedTuple):
     """The user's own function that computes the loss.
 
     Args:
-        function: or any other callable.
-        owner: whose method it is or replaces, if anyone's.
-        owner_name: by which messages know the owner.
-        postponed: the owner's methods that run once after the batch, however often the function calls them.
-        includes_hooks: whether the forward hooks of the model's layers count as a part of the function.
+        function: The loss function, which may be any callable.
+        owner: The object whose method the function is or replaces, or None.
+        owner_name: The name of the owner in messages.
+        postponed: The owner's methods that run once after the batch, however often the function calls them.
+        includes_hooks: Whether the forward hooks of the model's layers count as a part of the function.
     """
 
     function: Any
@@ -59,12 +59,12 @@ class UserCode(NamedTuple):
 
     @classmethod
     def behind(cls, loss: Any) -> UserCode:
-        """Return it for the loss function of an engine."""
+        """Return the user's code behind an engine's loss function, which an integration may have wrapped."""
         return loss.locate() if issubclass(type(loss), WrappedLoss) else cls.of(loss)
 
     @classmethod
     def of(cls, function: Any) -> UserCode:
-        """Return it for a function, a method or a callable object."""
+        """Describe a function, a method or a callable object."""
         inner = function.func if type(function) is partial else function
         if type(inner) is MethodType:
             return cls(function, inner.__self__)
@@ -79,12 +79,11 @@ class WrappedLoss:
     locate: Callable[[], UserCode]
 
     def __call__(self, model: nn.Module, batch: Any) -> Any:
-        """Compute the loss."""
         return self.call(model, batch)
 
 
 class UsersModules:
-    """Applies the rules above to one loss."""
+    """Tells which definitions are the user's, for one loss function, by the rules at the top of this file."""
 
     def __init__(self, code: UserCode) -> None:
         names = [base.__module__ for base in type(code.owner).__mro__]
@@ -121,7 +120,10 @@ def is_library_file(path: str) -> bool:
 
 @dataclass
 class AttributeNames:
-    """Some names of attributes. ``affixes`` begin or end computed ones, as in ``getattr(self, f"{stage}_meter")``."""
+    """A set of attribute names.
+
+    ``affixes`` are the prefixes and suffixes of computed names, as in ``getattr(self, f"{stage}_meter")``.
+    """
 
     whole: set[str] = field(default_factory=set)
     affixes: set[str] = field(default_factory=set)
@@ -130,7 +132,7 @@ class AttributeNames:
         return len(self.whole) + len(self.affixes)
 
     def among(self, names: Collection[str]) -> set[str]:
-        """Return those of an object's ``names`` that are meant."""
+        """Return the ``names`` that match a whole name or an affix."""
         found = self.whole.intersection(names)
         if self.affixes:
             prefixes = tuple(affix for affix in self.affixes if affix.endswith("_"))
@@ -139,12 +141,12 @@ class AttributeNames:
         return found
 
     def add_texts(self, texts: Collection[str]) -> None:
-        """Add the strings of a function that computes names."""
+        """Add the string constants of a function that computes attribute names."""
         self.whole.update(texts)
         self.affixes.update(text for text in texts if text.strip("_") not in (text, ""))
 
     def update(self, other: AttributeNames) -> None:
-        """Add all of another's."""
+        """Add the names and affixes of ``other``."""
         self.whole |= other.whole
         self.affixes |= other.affixes
 
@@ -153,19 +155,19 @@ class AllAttributeNames(AttributeNames):
     """Every name that an object has or will get."""
 
     def among(self, names: Collection[str]) -> set[str]:
-        """Return all that are strings, since a ``__dict__`` can be given any key."""
+        """Return all names that are strings, since a ``__dict__`` can be given any key."""
         return {name for name in names if isinstance(name, str)}
 
 
 @dataclass
 class CodeNames:
-    """What some code names. Python's own names, such as ``__class__``, are left out.
+    """The names that some code uses. Python's own names, such as ``__class__``, are left out.
 
     Args:
-        globals, attributes: all of them.
-        imports: the names of the Python modules that it imports, without any leading dots.
-        assigned: the attributes that it assigns or deletes.
-        pairs: each attribute with the variable or attribute right before it.
+        globals, attributes: All global variables and attributes that the code names.
+        imports: The names of the Python modules that the code imports, without any leading dots.
+        assigned: The attributes that the code assigns or deletes.
+        pairs: A pair ``(a, b)`` for each expression ``a.b``, where ``a`` is a variable or an attribute.
     """
 
     globals: set[str] = field(default_factory=set)
@@ -185,7 +187,7 @@ class CodeNames:
 
 @lru_cache(maxsize=_MAX_REMEMBERED_FUNCTIONS)
 def names_in(code: CodeType) -> CodeNames:
-    """Return what a function and those inside it name. The result is shared, and must not be changed.
+    """Return the names in a function and its nested functions. The result is shared, and must not be changed.
 
     For example, ``self.args.weight *= decay`` names the global ``decay`` and the attributes ``args`` and ``weight``. It
     assigns ``weight``, which it names right after ``args``.
