@@ -1,6 +1,6 @@
-"""One operator for the GELU that transformers writes out in eight, as in GPT-2, ALBERT and T5 v1.1.
+"""Fuses the GELU that transformers writes as eight operators, as in GPT-2, ALBERT and T5 v1.1.
 
-Those keep four tensors of a model's widest size for the backward, and torch's own operator keeps one.
+The eight keep four tensors of a model's widest size for the backward, and torch's own operator keeps one.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _WRITTEN_OUT = "NewGELUActivation", "FastGELUActivation", "AccurateGELUActivatio
 
 
 class FusedGelu(Kernel):
-    """Replaces the forward of those modules."""
+    """Replaces the forward of the written-out GELU modules with ``F.gelu``."""
 
     feature = Feature.FUSED_GELU
     added_operators = frozenset({"GeluBackward0"})
@@ -33,7 +33,7 @@ class FusedGelu(Kernel):
         return not set(_classes()).isdisjoint(map(type, modules))
 
     def handlers(self) -> dict[Any, Handler]:
-        """There is none, since no single operator shows that it belongs to the formula."""
+        """Return no handlers, since no single operator shows that it belongs to the formula."""
         return {}
 
     def replacing_modules(self, is_in_reach: Callable[[], bool]) -> AbstractContextManager[Any]:

@@ -1,10 +1,11 @@
 """Attention that computes neither the keys that a mask hides nor the queries that are skipped.
 
 1. A call goes to torch if `wavelet.devices.attention` does not support it, or if torch is expected to be as fast.
-2. Under a budget only the first of these counts. The second depends on the mask's values, and a batch must take no more
-   memory than the one of its shape that was measured.
+2. Under a budget only support counts. The expected speed depends on the mask's values, and a batch must take no more
+   memory than the measured batch of its shape.
 3. A skipped query's output is zero. That is made up, like all values at the padding, so no gradient may reach it.
-4. A call on packed rows has neither those queries nor the skipped keys. It is taken only if no range holds such a key.
+4. A call on packed rows has neither skipped queries nor skipped keys. It is taken only if no real query's range, the
+   span of keys that it may attend to, holds a skipped key.
 
 For example, two texts of 100 and 400 tokens have 320,000 scores for each head, of which 170,000 are computed. If the
 model is causal, about half of those are.
@@ -40,16 +41,18 @@ from wavelet.waves.refusal import Code, Feature, Refusal
 _MIN_QUERIES = 8
 """The kernel computes a vector of queries at a time, so with fewer most of its work would be in vain."""
 _MIN_PORTABLE_WORK = 3
-"""The least work of one sample, in `cost.MIN_WORK`, for plain torch, which calls its operators for each sample."""
+"""The least work of one sample, in `cost.MIN_WORK`, for the portable kernel, which calls torch's operators for each
+sample."""
 _MAX_SHARE_IF_SLOWER = 0.35
-"""The share of the scores up to which leaving out the others pays, where torch's kernel is about twice as fast for each
-score. It is that beside plain torch, and may be on a processor with products in 16 bits."""
+"""The largest share of computed scores at which our kernel gains, where torch's is about twice as fast per score.
+That holds against our portable kernel, and may hold on a processor with 16-bit products."""
 _MAX_SHARE_BESIDE_MATRIX_UNIT = 0.15
-"""The same where torch multiplies on Apple's matrix unit, which is up to five times as fast as four cores."""
+"""The largest share where torch multiplies on Apple's matrix unit, which is up to five times as fast as four cores."""
 _MAX_SHARE_WITH_MASK = 0.6
-"""The same where the kernel must read a mask or a bias, which takes it up to 1.6 times torch's time for each score."""
+"""The largest share where our kernel must read a mask or a bias, at up to 1.6 times torch's time per score."""
 _LARGE_HEAD, _MANY_KEY_NUMBERS = 128, 2**19
-"""From so many features and numbers in a head's keys, torch's causal kernel is 1.06 to 1.3 times as fast on Intel."""
+"""From this head size and this many key elements per head, torch's causal kernel is 1.06 to 1.3 times as fast on
+Intel."""
 _WORK_PER_SCORE_AND_FEATURE = 4
 """A forward has two products, each with a multiplication and an addition."""
 _TOO_SMALL = Refusal(Code.TOO_LITTLE_TO_SKIP, "the attention is too small to pay for its host time")
@@ -73,9 +76,13 @@ class _KnownMask(NamedTuple):
 
 
 class _PackedRanges(NamedTuple):
-    """The ranges of a mask, the layouts of the queries and the keys, and the real queries' ranges if those suit.
+    """The cached key ranges of a packed call.
 
-    Those have ``mean_size`` keys on average.
+    Args:
+        of_mask: The ranges of all queries under the mask.
+        layouts: The layouts of the queries and of the keys.
+        of_real_queries: The ranges of the real queries alone; None if any holds a skipped key.
+        mean_size: The mean number of keys per query, where a skipped query counts with none.
     """
 
     of_mask: Ranges
@@ -105,7 +112,7 @@ class FastAttention(Kernel):
         return any(issubclass(kind, (nn.Embedding, nn.LayerNorm, nn.RMSNorm)) for kind in set(map(type, modules)))
 
     def handlers(self) -> dict[Any, Handler]:
-        """There is none. The mode calls `attend`, which needs its layouts and its dropout masks."""
+        """Return no handlers. The function mode calls `attend` directly, to pass its layouts and dropout masks."""
         return {}
 
     def attend(
@@ -114,10 +121,10 @@ class FastAttention(Kernel):
         """Return the output of a call; None to leave it to torch.
 
         Args:
-            args, kwargs: of the call, with ordinary tensors.
-            layout: of the query, if it has one.
-            draw: returns the fast dropout's next mask for a rate.
-            is_bounded: whether there is a budget.
+            args, kwargs: The arguments of ``scaled_dot_product_attention``, with ordinary tensors.
+            layout: Which tokens of the query are real, or None if that is unknown.
+            draw: Returns the fast dropout's next mask for a rate.
+            is_bounded: Whether there is a memory budget.
         """
         call = Arguments.if_supported(args, kwargs)
         if call is None:
@@ -148,10 +155,10 @@ class FastAttention(Kernel):
         """Return the output of a call for the real queries, of shape (rows, heads, features); None if it is not taken.
 
         Args:
-            args, kwargs: of the call. Its query, key and value only show their shapes.
-            layouts: of the queries and of the keys.
-            packed_rows: computes those of the three tensors.
-            draw: as for `attend`.
+            args, kwargs: The arguments of the call. Its query, key and value provide only their shapes.
+            layouts: The layouts of the queries and of the keys.
+            packed_rows: Computes the packed rows of the query, the key and the value.
+            draw: Returns the fast dropout's next mask for a rate.
         """
         call = Arguments.if_supported(args, kwargs, is_packed=True)
         if call is None or not self._may_take(call, is_bounded=False):
@@ -159,8 +166,8 @@ class FastAttention(Kernel):
         if native_attention() is None:
             self._ledger.decline(PACKED_ATTENTION, NOT_COMPILED)
             return None
-        mask, of_mask = self._mask_and_ranges(call)
-        _, _, ranges, mean_size = self._packed_ranges(of_mask, layouts)
+        mask, mask_ranges = self._mask_and_ranges(call)
+        _, _, ranges, mean_size = self._packed_ranges(mask_ranges, layouts)
         if ranges is None or not _is_faster(call, ranges, mean_size):
             return None
         tensors = packed_rows()
@@ -173,7 +180,7 @@ class FastAttention(Kernel):
         return self._run(call, tensors, None if ranges.is_exact else mask, ranges, draw, rows)
 
     def finish(self) -> None:
-        """Torch's own attention mostly saves a copy of the mask, so a forward may write to that after the call."""
+        """Record a failure if the forward has written to a saved mask. Torch's attention mostly saves a copy."""
         if any(was_written() for was_written in self._saved_masks):
             self._ledger.note(
                 Code.WRITES_IN_PLACE, "the forward writes to a mask that attention has read", self.feature
@@ -224,7 +231,7 @@ class FastAttention(Kernel):
         return mask, self._ranges(call, mask)
 
     def _packed_ranges(self, of_mask: Ranges, layouts: tuple[Layout, Layout]) -> _PackedRanges:
-        """Return the ranges of the real queries. They do not suit if one of them holds a skipped key."""
+        """Return the ranges of the real queries. They are unusable if any holds a skipped key."""
         last = self._last_packed
         if last is None or last.of_mask is not of_mask or last.layouts != layouts:
             real_queries, real_keys = (layout.real.view(layout.grid).numpy() for layout in layouts)
@@ -234,7 +241,7 @@ class FastAttention(Kernel):
         return last
 
     def _ranges(self, call: Arguments, mask: Tensor | None) -> Ranges:
-        """Return those of a call, given its mask as the kernel would get it."""
+        """Return the key ranges of a call, given its mask as the kernel would get it."""
         given = call.attn_mask
         if mask is None or given is None:
             num_queries, num_keys = call.query.size(2), call.key.size(2)

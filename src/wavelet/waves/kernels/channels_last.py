@@ -1,12 +1,14 @@
-"""Convolutions on channels-last activations, which spares the CPU's kernels two reorderings each.
+"""Runs convolutions on channels-last activations, which spares the CPU's kernels two reorderings each.
 
-No code meets that layout unless it is known to be safe with it:
+"Our layout" is channels-last where the plain loop has the usual, contiguous strides. No code sees it unless that code
+is known to be safe with it:
 
 1. A large convolution or normalization converts a copy of its input. Its result is *private*: it has our layout,
    and not the plain loop's.
 2. The result of a safe operator on private images is private too. `layout/safe.py` lists those.
-3. Before any other code gets a private tensor, that is restored: its memory is replaced by a copy with the usual
-   strides. So is each one that is still held where a checkpointed block begins or ends, and where the forward ends.
+3. Before any other code gets a private tensor, the tensor is restored: its memory is replaced by a copy with the usual
+   strides. So is each private tensor that is still held where a checkpointed block begins or ends, and where the
+   forward ends.
 4. Gradients get the usual strides where they leave the nodes of safe operators.
 5. A C++ extension or another thread may get a private tensor unseen. If its node, an alias or an audit shows that,
    the batch is repeated without the layout.
@@ -52,24 +54,24 @@ GRADIENT_ACCESS = frozenset({Tensor.register_hook, Tensor.retain_grad, GET_NODE}
 _UNSEEN = "the forward passes an activation to code that Wavelet cannot see ({})"
 _CONVERTING = frozenset({torch.conv2d, F.batch_norm, F.group_norm})
 _SETTINGS = frozenset({int, float, bool, str, type(None)})
-"""The types of most arguments. ``isinstance`` is slow to find that a value is no tensor."""
+"""The types of most arguments. ``isinstance`` is slow to find that a value is not a tensor."""
 _MIN_WORK = 100
 """The least work of a convolution that is converted, in `cost.MIN_WORK`. It must pay for the conversion."""
 _MIN_WORK_PER_THREAD = 24
-"""It must also pay for the host, whose time no thread can share. This is an estimate, in which a layer's kernels save
+"""A convolution must also pay for its serial Python time. This is an estimate, in which a layer's kernels save
 a third of its forward and backward at 80 GFLOPS for each thread, and their calls take 0.45 ms. That is half of what
 a convolution with its normalization was measured to take, since the normalization has a threshold of its own."""
 MIN_CHANNELS = 32
 """A model needs two convolutions with so many output channels. Narrower ones would only be rounded worse."""
 _MIN_CONVERTED_CHANNELS = 16
-"""In such a model, a layer with so many is converted. Its small input costs less to copy than a later one would."""
+"""The fewest output channels of a converted layer. Its small input costs less to copy than a later layer's would."""
 _TOO_SMALL = Refusal(Code.TOO_LITTLE_TO_SKIP, "no convolution has had enough channels and work for so many threads")
 _OWN_LAYOUT = Refusal(Code.NOT_FASTER, "the images or the weights are channels-last already, or are permuted")
 _UNSAFE_CALL = Refusal(Code.TOO_LITTLE_TO_SKIP, "torch's own kernel for its convolutions is not safe in that layout")
 
 
 class ChannelsLast(Kernel):
-    """Keeps the layout of one forward. Unlike other kernels it sees every operator, through `call`."""
+    """Manages the memory layout in one forward. Unlike other kernels it sees every operator, through `call`."""
 
     feature = CHANNELS_LAST
     option = "channels_last"
@@ -117,11 +119,11 @@ class ChannelsLast(Kernel):
         return run(func, args, kwargs)
 
     def restore(self, arguments: Iterable[Any]) -> None:
-        """Prepare the arguments of a call whose operators may be hidden."""
+        """Give the usual strides to the arguments of a call whose operators may be hidden."""
         self._private.restore(_tensors_in(arguments))
 
     def handlers(self) -> dict[Any, Handler]:
-        """These get the safe operators that no faster kernel has taken."""
+        """Return handlers for the safe operators that no faster kernel has taken."""
         handlers: dict[Any, Handler] = {
             F.batch_norm: self._normalization,
             F.group_norm: self._normalization,
@@ -211,7 +213,7 @@ class ChannelsLast(Kernel):
         return converted
 
     def _before_other_operator(self, func: Any, operands: list[Tensor]) -> None:
-        """Handle those that reach beyond their operands, into the backward."""
+        """Prepare for a call that affects the backward: raw memory access, a gradient hook or ``autograd.grad``."""
         if func in UNCOUNTED_ACCESS:
             self._ledger.uncounted_writes.watch(func, operands[0])
         elif func in GRADIENT_ACCESS:
@@ -223,7 +225,7 @@ class ChannelsLast(Kernel):
     def _normalization(self, func: Any, args: Any, kwargs: Any) -> Any:
         """Avoid two faults of torch's backwards.
 
-        That of GroupNorm crashes on channels-last images that need no gradient. That of BatchNorm misreads images or a
+        GroupNorm's backward crashes on channels-last images that need no gradient. BatchNorm's misreads images or a
         gradient with an unusual stride for a size of one.
         """
         images = args[0]
@@ -238,7 +240,7 @@ class ChannelsLast(Kernel):
         return result
 
     def _dropout(self, func: Any, args: Any, kwargs: Any) -> None:
-        """Unlike the fast dropout, torch's draws its mask in the order of memory."""
+        """Restore the usual strides, since torch's dropout, unlike ours, draws its mask in memory order."""
         self._private.restore(args)
 
     def _compared(self, handler: Handler | None, func: Any, args: Any, kwargs: Any) -> Any:
@@ -257,12 +259,12 @@ class ChannelsLast(Kernel):
 
 
 def _least_work() -> float:
-    """Return that of a convolution which is converted, with this thread's number of intra-op threads."""
+    """Return the least work at which a convolution is converted, given the current number of intra-op threads."""
     return max(_MIN_WORK, _MIN_WORK_PER_THREAD * torch.get_num_threads()) * cost.MIN_WORK
 
 
 def _is_in_dispatch_mode() -> bool:
-    """Whether an operator is seen only because such a mode repeats it in Python, as that of an audit does."""
+    """Whether an operator is seen only because a dispatch mode, such as an audit's, repeats it in Python."""
     return any(frame.f_code.co_name == "__torch_dispatch__" for frame, _ in traceback.walk_stack(sys._getframe()))
 
 

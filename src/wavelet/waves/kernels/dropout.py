@@ -1,4 +1,4 @@
-"""Dropout for the CPU, where torch draws a double for each element on one thread and keeps the mask as floats.
+"""Faster dropout for the CPU, where torch draws a double for each element on one thread and keeps the mask as floats.
 
 A mask here follows from one seed, which torch's generator gives, so it can be drawn later and is the same each time.
 """
@@ -31,13 +31,13 @@ class Mask(NamedTuple):
 
     @classmethod
     def draw(cls, rate: float) -> Mask:
-        """Advance torch's generator by one number."""
+        """Draw the seed of a new mask, which advances torch's generator by one number."""
         return cls(rate, int(torch.randint(_NUM_SEEDS, (), device="cpu")))
 
     def apply(self, values: Tensor, num_rows: int | None = None, rows: Tensor | None = None) -> Tensor:
-        """Drop elements.
+        """Zero the dropped elements of ``values``, and scale up the others.
 
-        If ``values`` holds only ``rows`` of a tensor with ``num_rows`` rows, the whole mask is drawn and those are
+        If ``values`` holds only ``rows`` of a tensor with ``num_rows`` rows, the whole mask is drawn and those rows are
         selected from it. So a row's mask does not depend on which others are computed.
         """
         shape = values.shape if num_rows is None else (num_rows, *values.shape[1:])
@@ -50,7 +50,7 @@ class Mask(NamedTuple):
         # The CPU multiplies by bytes faster than by booleans.
         kept = torch.from_numpy(raw_bits.view(dtype)[:count] >= num_dropped).view(torch.uint8).view(shape)
         masked = values * (kept if rows is None else kept[rows])
-        # The scale is that of the rounded rate, so that the mean stays the same.
+        # The scale follows the rounded rate, so that the mean stays the same.
         return masked.mul_(num_levels / (num_levels - num_dropped))
 
     def _integer_dtype(self) -> numpy.dtype[Any]:

@@ -22,17 +22,18 @@ class Kernel(ABC):
     """Replaces operators in one forward. `wavelet.waves.kernels.registry.KERNELS` lists the subclasses.
 
     A handler gets ordinary tensors, and adds `feature` to ``ledger.used`` when it changes an operator. If it finds
-    that its result cannot be used, it calls ``ledger.note``, and the batch is repeated without it. If it leaves
-    a call to torch, it gives the reason to ``ledger.decline``.
+    that its result cannot be used, it calls ``ledger.note``, and the batch is repeated without the kernel. If a handler
+    leaves a call to torch, it gives the reason to ``ledger.decline``.
 
     Attributes:
-        feature: names it in ``engine.schedule.rewritten`` and in refusals.
-        option: the engine's argument that switches it. With None it is on unless the options ask for the plain bits.
-        nothing_to_do: a clause that says why it has changed no operator, for a forward in which it has declined none.
-        interfaces: the private ones of torch that it needs, beyond those of the whole fast path.
-        changes_layout: whether it works on images in a layout of its own, which tokens never get.
-        needs_16_bits: whether only a forward that computes in 16 bits can gain from it.
-        added_operators: the class names of the ``grad_fn`` nodes that its handlers add, apart from views and copies. A
+        feature: The kernel's name in ``engine.schedule.rewritten`` and in refusals.
+        option: The engine's argument that switches the kernel. With None, the kernel is on unless the options ask for
+            the plain loop's exact bits.
+        nothing_to_do: The reason that is shown if the kernel has neither replaced nor declined any call.
+        interfaces: The private torch APIs that the kernel needs, beyond what the whole fast path needs.
+        changes_layout: Whether the kernel works on images in a layout of its own, which tokens never get.
+        needs_16_bits: Whether the kernel gains only in a forward that computes in 16 bits.
+        added_operators: The class names of the ``grad_fn`` nodes that its handlers add, apart from views and copies. A
             missing name may cost a repeated batch, which is reported as a changed loss.
     """
 
@@ -54,7 +55,7 @@ class Kernel(ABC):
 
     @staticmethod
     def gains_in_small_forward(work: float) -> bool:
-        """Whether it may gain in a forward of this work, which is too small for microbatches and for skipping.
+        """Whether the kernel may gain in a forward whose ``work`` is too small for microbatches and for skipping.
 
         Most kernels save a few percent of a step, which is what intercepting such a forward costs.
         """
@@ -73,17 +74,20 @@ class Kernel(ABC):
         return None
 
     def replacing_modules(self, is_in_reach: Callable[[], bool]) -> AbstractContextManager[Any]:
-        """Surround the forward and each recomputation. A call may be replaced only while it ``is_in_reach()``."""
+        """Return a context for the forward and each recomputation, in which the kernel may patch modules.
+
+        A call may be replaced only while ``is_in_reach()`` is true.
+        """
         return nullcontext()
 
     def finish(self) -> None:  # noqa: B027
-        """End the forward."""
+        """Called when the forward has ended."""
 
     def release(self, *, is_in_block: bool) -> None:  # noqa: B027
         """Let go of all tensors, so that the code that follows does not depend on what came before.
 
-        That is at each edge of a checkpointed block, and where the forward returns or raises. ``is_in_block`` says
-        whether the code that follows is checkpointed.
+        This is called at each edge of a checkpointed block, and where the forward returns or raises. ``is_in_block``
+        says whether the code that follows is checkpointed.
         """
 
     def before_backward(self, graph: Callable[[], Graph]) -> None:  # noqa: B027

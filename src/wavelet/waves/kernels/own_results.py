@@ -1,4 +1,4 @@
-"""Judging a kernel by its own results, in an audit.
+"""Compares each call of a kernel with torch's operator, during an audit.
 
 In a deep network, other rounding switches a few ReLUs, which moves the gradient by a percent. So a comparison from end
 to end would fail a sound kernel, or need a tolerance in which a wrong one could hide. Instead:
@@ -22,7 +22,7 @@ from wavelet.waves.ledger import Ledger
 from wavelet.waves.refusal import Feature
 
 TOLERANCE = 1e-4
-"""Of one result's relative error. The kernels have about 1e-6."""
+"""The relative error that one result may have. The kernels have about 1e-6."""
 
 _MARGIN = 16
 """Where large terms cancel, a result may be so many times as far from float64 as torch's. Winograd's is about five."""
@@ -40,7 +40,7 @@ class OwnResults:
 
     @classmethod
     def in_audit(cls, ledger: Ledger, feature: Feature) -> OwnResults | None:
-        """Return None unless the ledger's run is compared with the plain loop."""
+        """Return an instance if the ledger's run is compared with the plain loop, and otherwise None."""
         return None if ledger.stand_ins is None else cls(ledger, feature)
 
     def replace(self, name: str, found: Tensor, in_torch: Callable[..., Tensor], *operands: Any) -> None:
@@ -51,19 +51,19 @@ class OwnResults:
 
     @torch.no_grad()
     def compare(self, name: str, found: Results, in_torch: Callable[..., Results], *operands: Any) -> Results:
-        """Compare results with what ``in_torch`` makes of the operands, and return that."""
+        """Compare the ``found`` results with ``in_torch(*operands)``, and return torch's results."""
         plain = list(map(self._as_in_plain_loop, operands))
         wanted = [_laid_out_like(*pair) for pair in zip(found, in_torch(*plain), strict=True)]
         if max(map(_error, found, wanted)) <= TOLERANCE and not self._ledger.is_measuring:
             return wanted
-        for ours, of_torch, exact in zip(found, wanted, in_torch(*map(_widened, plain)), strict=True):
+        for ours, torch_result, exact in zip(found, wanted, in_torch(*map(_widened, plain)), strict=True):
             error = _error(ours, exact)
-            if error > max(TOLERANCE, _MARGIN * _error(of_torch, exact)):
+            if error > max(TOLERANCE, _MARGIN * _error(torch_result, exact)):
                 self._ledger.note_wrong_result(self._feature, name, error)
         return wanted
 
     def _as_in_plain_loop(self, operand: Any) -> Any:
-        """Vectors are copied, since they may be running statistics."""
+        """Return an operand in the plain loop's layout. Vectors are copied, since they may be running statistics."""
         if not isinstance(operand, Tensor):
             return operand
         if operand.dim() == 1:

@@ -1,7 +1,7 @@
 """Faster matrix products for linear layers, which take half to three quarters of a step.
 
-One kernel serves float32. The other serves 16 bits on a processor that has no units for those; TRL turns on bfloat16 by
-default.
+One kernel serves float32. The other serves 16 bits on a processor that has no 16-bit arithmetic; TRL turns on bfloat16
+by default.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ from wavelet.waves.ledger import Ledger
 from wavelet.waves.refusal import Code, Feature, Refusal
 
 MIN_FEATURES = 192
-"""Of a weight's inputs and outputs. A smaller product does not pay for the Python code around it."""
+"""The fewest input and output features of a weight. A smaller product does not pay for the Python code around it."""
 MIN_TOKENS = 32
-"""With fewer, copying the weight into the kernel's layout takes longer than the kernel saves."""
+"""With fewer tokens, copying the weight into the kernel's layout takes longer than the kernel saves."""
 MIN_TRAINED_WORK = 5e7
 """The multiplications from which a trained layer gains. Its node takes more Python code than a frozen one's."""
 MIN_WEIGHTS = 4096
 """A smaller 16-bit layer does not pay for the Python code around it. An adapter of rank 8 on 512 features does."""
 _ROUNDED: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
-"""The copies that a backward has yet to read, by the ids of their weights. Equal ones share their memory, as they do in
+"""The 16-bit copies of weights that a backward has yet to read, by the weight's id. Equal copies share memory, as in
 autocast's cache, so that a layer in a loop keeps only one."""
 _UNMEASURED = Refusal(Code.OVER_BUDGET, "the budget has no room to spare for the workspace of a trained layer")
 
@@ -62,7 +62,7 @@ class LinearCall(NamedTuple):
         return cls(inputs, weight, bias, transposes=func is F.linear)
 
     def has_layer_shapes(self) -> bool:
-        """Whether it maps tokens by one matrix and one vector. Torch takes any other call, or says what is wrong."""
+        """Whether the shapes fit a linear layer. Torch takes any other call, or says what is wrong."""
         has_tokens = self.inputs.dim() == 2 or (self.transposes and self.inputs.dim() > 2)
         if not has_tokens or self.weight.dim() != 2:
             return False
@@ -77,7 +77,7 @@ class LinearCall(NamedTuple):
 
 
 class FastProducts(Kernel):
-    """Computes the linear layers of one forward."""
+    """Computes the float32 linear layers of one forward."""
 
     feature = Feature.FAST_PRODUCTS
     option = "fast_products"
@@ -133,7 +133,7 @@ def _is_float32(tensor: Tensor) -> bool:
 
 
 class WidenedProducts(Kernel):
-    """Computes the 16-bit linear layers of one forward."""
+    """Computes the 16-bit linear layers of one forward with float32 products."""
 
     feature = Feature.WIDENED_PRODUCTS
     option = "fast_products"
@@ -160,7 +160,7 @@ class WidenedProducts(Kernel):
 
 
 def _as_torch_saves_it(call: LinearCall, dtype: torch.dtype) -> Tensor:
-    """Return the weight for both the forward and the backward, which a later write changes only if it does in torch."""
+    """Return the weight in ``dtype``, such that a later write affects the backward only if it would in torch."""
     weight = call.weight
     with without_modes():
         if weight.dtype == dtype:  # the view that ``F.linear`` takes outlasts an assignment to ``.data``

@@ -1,4 +1,4 @@
-"""The fast kernels. Listing one here is all that the engine needs to choose it, report it and do without it."""
+"""The list of fast kernels. The engine needs only an entry here to choose a kernel, report it and do without it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from wavelet.waves.ledger import Ledger
 from wavelet.waves.refusal import Code, Feature
 
 KERNELS: list[type[Kernel]] = [FastConvolutions, ChannelsLast, FastAttention, FastProducts, WidenedProducts, FusedGelu]
-"""If two handle the same operator, the earlier one is asked first. It also lets go of its tensors first."""
+"""If two kernels handle the same operator, the earlier one is asked first. It also lets go of its tensors first."""
 
 
 def parts_without_skipping() -> list[Feature]:
@@ -38,7 +38,7 @@ def multiply(ledger: Ledger, func: Any, args: Sequence[Any], kwargs: dict[str, A
 
 
 def prepare_backward(kernels: Sequence[Kernel], ledger: Ledger, graph: Callable[[], Graph]) -> None:
-    """Let the kernels of a forward see its graph. Raises `Refused` if the backward of one would be wrong."""
+    """Let the kernels of a forward see its graph. Raises `Refused` if a kernel's backward would be wrong."""
     if spoiled := ledger.uncounted_writes.spoiled_kernel():
         text = "the forward writes through .data or NumPy to an activation that the backward reads"
         ledger.stop(Code.WRITES_IN_PLACE, text, spoiled)

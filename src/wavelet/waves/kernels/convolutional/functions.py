@@ -1,7 +1,7 @@
-"""The autograd functions around the kernels. In an audit, each compares its results with torch's in both directions.
+"""The autograd functions of the image kernels. In an audit, each compares its forward and backward with torch's.
 
-None keeps the result of a normalization or of its activation. A convolution that reads one computes it again in its
-backward, from the normalization's input, which that keeps anyway.
+No function saves the result of a normalization or of its activation. A convolution that reads such a result recomputes
+it in its backward from the normalization's input, which is saved anyway.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from wavelet.waves.kernels.own_results import OwnResults, Results
 
 
 class KernelRun(NamedTuple):
-    """The libraries, and in an audit what compares their results."""
+    """The compiled kernels and, in an audit, the object that compares their results with torch's."""
 
     kernels: ImageKernels
     audit: OwnResults | None
@@ -43,27 +43,27 @@ IDENTITY, RELU, SILU = Activation(), Activation((0.0, math.inf)), Activation(is_
 
 
 class Normalized(NamedTuple):
-    """How some images came about: a normalization, then a residual that was added, and then an activation."""
+    """How a tensor was computed: a normalization, then an optional added residual, and then an activation."""
 
     norm: Normalization
     residual: Tensor | None = None
     activation: Activation = IDENTITY
 
     def operands(self) -> tuple[Tensor | None, ...]:
-        """Return those that may get a gradient."""
+        """Return the operands that may get a gradient."""
         return self.norm.images, self.norm.weight, self.norm.bias, self.residual
 
     def compute(self, kernels: ImageKernels) -> Tensor:
-        """Return the images, if there is no residual."""
+        """Compute the normalization and its activation. There must be no residual."""
         bounds, is_silu = self.activation
         return kernels.normalization.normalize(self.norm, bounds, has_silu=is_silu)
 
 
 class FastNormalization(SelfContainedFunction):
-    """Is one node for all that a `Normalized` describes, and takes that one's operands last.
+    """One autograd node for the normalization, residual and activation of ``origin``, whose operands are passed last.
 
-    With an activation, it starts from the values that this reads, which get no gradient. Their own nodes thus have
-    nothing to do, unless something else reads them too.
+    With an activation, the forward starts from ``values``, the activation's input, which gets no gradient. The nodes
+    that made ``values`` thus have nothing to do, unless something else reads that tensor too.
     """
 
     @staticmethod
@@ -102,8 +102,8 @@ class FastNormalization(SelfContainedFunction):
         kernels, audit = ctx.run
         *saved, passed, passed_in_torch = _saved(ctx)
         norm = Normalization(ctx.settings, *saved)
-        of_others = None, None, None, None
-        needs = ctx.needs_input_grad[len(of_others) :]
+        no_gradients = None, None, None, None
+        needs = ctx.needs_input_grad[len(no_gradients) :]
         found = kernels.normalization.gradients(norm, gradient, passed, needs, has_silu=ctx.is_silu)
         if audit is not None:
             if ctx.is_silu:
@@ -113,11 +113,11 @@ class FastNormalization(SelfContainedFunction):
             audit.compare(
                 "gradient of a normalization", found, partial(_norm_gradients, norm.settings, needs), *operands
             )
-        return *of_others, *found
+        return *no_gradients, *found
 
 
 class FastConvolution(SelfContainedFunction):
-    """Convolves by an algorithm. Given the ``origin`` of its images, it does not keep them."""
+    """Convolves with ``algorithm``. Given the ``origin`` of its input, it recomputes the input instead of saving it."""
 
     @staticmethod
     def forward(
@@ -157,7 +157,7 @@ class FastConvolution(SelfContainedFunction):
         needs_images, needs_weight, needs_bias, *_ = ctx.needs_input_grad
         needs = needs_images, needs_weight
         found = None
-        if statistics is not None and needs_weight:  # otherwise only their shape matters
+        if statistics is not None and needs_weight:  # otherwise only the images' shape matters
             bounds, is_silu = ctx.activation
             if ctx.settings.groups is None and not is_silu:
                 origin = Unnormalized(statistics.contiguous(), *bounds)
@@ -173,7 +173,7 @@ class FastConvolution(SelfContainedFunction):
 
 
 class FastMaxPool(SelfContainedFunction):
-    """Keeps a byte for each maximum."""
+    """Max pooling that saves only one byte per output, for the position of the maximum."""
 
     @staticmethod
     def forward(ctx: Any, images: Tensor, run: KernelRun, window: SquareWindow) -> Tensor:
@@ -194,7 +194,7 @@ class FastMaxPool(SelfContainedFunction):
 def normalize_in_torch(
     settings: NormSettings, images: Tensor, weight: Any, bias: Any, mean: Any, variance: Any
 ) -> Tensor:
-    """Return torch's result. The mean and the variance count only if they are fixed."""
+    """Return torch's result. ``mean`` and ``variance`` are used only by a BatchNorm with fixed statistics."""
     if settings.groups is not None:
         return F.group_norm(images, settings.groups, weight, bias, settings.epsilon)
     if not settings.is_fixed:
@@ -211,12 +211,12 @@ def _norm_gradients(
     bias: Any,
     *running: Any,
 ) -> Results:
-    """Return torch's for the images, the weight, the bias and a residual."""
+    """Return torch's gradients for the images, the weight, the bias and a residual."""
     ones = images.new_ones(images.size(1))
     leaves = [(ones if operand is None else operand).detach().requires_grad_() for operand in (images, weight, bias)]
     with torch.enable_grad():
         gradients = *torch.autograd.grad(normalize_in_torch(settings, *leaves, *running), leaves, gradient), gradient
-    return [of_operand if is_needed else None for of_operand, is_needed in zip(gradients, needs, strict=True)]
+    return [result if is_needed else None for result, is_needed in zip(gradients, needs, strict=True)]
 
 
 def _passed_in_torch(clamped: Tensor, bounds: Bounds) -> Tensor:
@@ -232,7 +232,7 @@ def _pool_and_back(images: Tensor, window: SquareWindow) -> Results:
 
 
 def _readable(gradient: Tensor) -> Tensor:
-    """Return a gradient for the kernels. If they cannot take it, the engine repeats the batch without them."""
+    """Return a gradient in channels-last memory. If this raises, the engine repeats the batch without the kernels."""
     gradient = gradient if is_plain_memory(gradient) else gradient.clone()  # torch may only note that it is zero
     if torch.is_grad_enabled() or not is_plain_memory(gradient):
         raise RuntimeError("the fast convolutions have only an ordinary backward: pass fast_convolutions=False.")
@@ -245,7 +245,7 @@ def _save(ctx: Any, *tensors: Tensor | None) -> None:
 
 
 def _saved(ctx: Any) -> Any:
-    """Return them, unless an assignment to ``.data`` would make a kernel read beyond one."""
+    """Return the saved tensors. Raises if an assignment to ``.data`` would make a kernel read out of bounds."""
     tensors = ctx.saved_tensors
     if _forms_of(tensors) != ctx.forms:
         raise RuntimeError("a tensor that the backward needs has changed its shape, dtype or device since the forward.")

@@ -1,4 +1,4 @@
-"""What the engine knows of this kernel. The rest is imported only for a model that it suits."""
+"""The `Kernel` for fast convolutions. The rest of this package is imported only for a model that it suits."""
 
 from __future__ import annotations
 

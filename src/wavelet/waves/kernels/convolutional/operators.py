@@ -1,4 +1,6 @@
-"""Finding the calls that the kernels take. Torch gets all others, and says what is wrong with an invalid one.
+"""Routes convolutions, normalizations, activations and max pooling to the image kernels.
+
+Torch gets all unsupported calls, and so reports what is wrong with an invalid call.
 
 Every call is computed at once, so the forward only ever sees ordinary tensors. What is fused is the graph. For example,
 in ``relu(bn(x) + shortcut)`` the ReLU finds that its input is an unchanged sum with a normalization. Its node leads
@@ -47,11 +49,11 @@ from wavelet.waves.uncounted_writes import UNCOUNTED_ACCESS
 
 _FEATURE = Feature.FAST_CONVOLUTIONS
 _WORK_PER_ELEMENT = 100
-"""Images need one element for each so many of `cost.MIN_WORK`. Smaller ones do not pay for our Python code."""
+"""The work that one element counts as. Images with less than `cost.MIN_WORK` do not pay for our Python code."""
 _WORK_PER_NORMALIZED_ELEMENT = 10
-"""The same for each thread of a normalization, which has more of that code and saves mostly memory."""
+"""The same for a normalization, before dividing by the threads. It has more Python code, and saves mostly memory."""
 _MIN_PRODUCTS_BESIDE_SILU = 256
-"""For each element of its input, in a convolution that computes a SiLU again. With fewer, that would add over 4%."""
+"""The fewest products per input element at which a convolution recomputes a SiLU. With fewer, that adds over 4%."""
 _TOO_SMALL = Refusal(Code.TOO_LITTLE_TO_SKIP, "the images are too small to pay for its host time")
 _USUAL_LAYOUT = Refusal(Code.TOO_LITTLE_TO_SKIP, "it needs channels-last images, and no convolution has had any")
 _NO_ALGORITHM = Refusal(Code.NOT_FASTER, "it has no faster algorithm for filters of these sizes, strides and dilations")
@@ -70,11 +72,11 @@ class ImageOperators:
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
         self._origins = Origins()
-        self._bypassed: set[int] = set()  # the numbers of the nodes that a fused one goes around
+        self._bypassed: set[int] = set()  # the numbers of the nodes that a fused node bypasses
         self._fixed_means: set[Tensor] = set()  # the running means that have a backward in evaluation mode
 
     def handlers(self) -> dict[Any, Handler]:
-        """Return what `Kernel.handlers` does."""
+        """Return the handler of each operator, for `Kernel.handlers`."""
         return {
             torch.conv2d: lambda _, args, kwargs: self._convolution(*args, **kwargs),
             F.batch_norm: lambda _, args, kwargs: self._batch_norm(*args, **kwargs),
@@ -88,7 +90,7 @@ class ImageOperators:
         }
 
     def release(self) -> None:
-        """Do what `Kernel.release` does."""
+        """Drop all references to tensors, for `Kernel.release`."""
         self._origins.clear()
 
     def _convolution(
@@ -184,7 +186,7 @@ class ImageOperators:
         return self._origins.add(output, origin)
 
     def _addition(self, func: Any, args: Any, kwargs: Any) -> Tensor | None:
-        """Let torch add a residual to a normalization's result, and remember that."""
+        """Let torch add a residual to a normalization's result, and record the sum's origin."""
         if kwargs or len(args) != 2:
             return None
         for normalized, residual in (args, args[::-1]):
@@ -252,7 +254,10 @@ class ImageOperators:
         return apply_own(FastMaxPool, images, run, window)
 
     def _suits(self, value: Any, work_per_element: float) -> bool:
-        """Whether it is a large batch of channels-last images. A budget measures one size for all others."""
+        """Whether a value is a large batch of channels-last float32 images.
+
+        Under a budget any size counts as large, since one measured size stands for all others.
+        """
         if not _is_float32(value) or value.dim() != 4:
             return False
         count, channels, height, width = value.shape
@@ -268,7 +273,7 @@ class ImageOperators:
         return self._ledger.declined.get(CHANNELS_LAST, _USUAL_LAYOUT)
 
     def _start(self) -> KernelRun | None:
-        """Note that a call is replaced, unless the kernels cannot be had or must not run here."""
+        """Return the kernels and record their use; None if they are unavailable or must not run here."""
         if reason := against_image_kernels():
             self._ledger.decline(_FEATURE, reason)
             return None
@@ -296,7 +301,7 @@ class ImageOperators:
         self._ledger.uncounted_writes.watch(func, args[0])
 
     def _refuse_own_gradient(self, func: Any, args: Any, kwargs: Any) -> None:
-        """It may ask for a second derivative, or for the gradient of a tensor that the graph goes around."""
+        """Refuse ``autograd.grad``, which may ask for a second derivative or for a bypassed tensor's gradient."""
         if _FEATURE in self._ledger.used:
             self._ledger.stop(Code.OWN_BACKWARD, "the loss function takes a gradient of its own", _FEATURE)
 

@@ -1,4 +1,4 @@
-"""Remembering which images of a forward are the unchanged result of a normalization."""
+"""Tracks which tensors are the unchanged result of a normalization, so that later operators can fuse with it."""
 
 from __future__ import annotations
 
@@ -26,23 +26,23 @@ class _Known(NamedTuple):
 
 
 class Origins:
-    """Holds the origin of some images for as long as those live.
+    """Maps each such tensor to its origin, the `Normalized` that says how it was computed, while the tensor lives.
 
-    Under saved-tensor hooks it knows none, since a checkpointed block must do the same when it is recomputed.
+    Under saved-tensor hooks it tracks nothing, since a checkpointed block must do the same when it is recomputed.
     """
 
     def __init__(self) -> None:
         self._known: dict[int, _Known] = {}  # by the ids of the images
 
     def add(self, images: Tensor, origin: Normalized) -> Tensor:
-        """Note how they came about, and return them."""
+        """Record the origin of ``images``, and return the images."""
         if images.requires_grad and saved_tensor_hooks() is None:
             reference = weakref.ref(images, partial(self._known.pop, id(images)))
             self._known[id(images)] = _Known(reference, origin, _stamp(images, origin))
         return images
 
     def of(self, images: Any) -> Normalized | None:
-        """Return their origin, unless they or its operands have changed since."""
+        """Return the origin of ``images``; None if it is unknown, or if the images or its operands have changed."""
         if id(images) not in self._known or not torch.is_grad_enabled() or saved_tensor_hooks() is not None:
             return None
         _, origin, stamp = self._known[id(images)]
@@ -51,7 +51,7 @@ class Origins:
         return origin if is_channels_last(images) else None  # other code may have needed the usual strides
 
     def forget(self, images: Tensor) -> None:
-        """Let go of the operands of some images that were added."""
+        """Drop the recorded origin of ``images``, and with it the references to its operands."""
         del self._known[id(images)]
 
     def clear(self) -> None:

@@ -1,7 +1,7 @@
-"""Keeping our layout inside the part of the graph that safe operators have made.
+"""Keeps channels-last gradients inside the part of the autograd graph that safe operators have made.
 
-A node of that part is *private*, and passes gradients on in any layout. Where one goes to any other node, or where a
-hook of the user's can see it, it gets the usual strides first.
+A node of that part is *private*, and passes gradients on in any layout. Where a gradient goes to any other node, or
+where a hook of the user's can see it, it gets the usual strides first.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class PrivateNodes:
         return node_number(node) in self._numbers
 
     def add(self, first_number: int, result: Tensor) -> int | None:
-        """Note the nodes of a safe operator that has just returned. Return the number of its result's, if any."""
+        """Note the nodes of a safe operator that has just returned. Return the number of the result's node, if any."""
         self._numbers.update(range(first_number, next_node_number()))
         node = result.grad_fn
         if node is None:
@@ -48,7 +48,7 @@ class PrivateNodes:
         self._restored_at[number] = first_reader
 
     def note_hook(self, tensor: Tensor, *, is_on_node: bool) -> None:
-        """Prepare for a hook on a tensor. One that ``is_on_node`` also sees the gradients that this passes on."""
+        """Prepare for a hook on a tensor. With ``is_on_node``, it also sees the gradients that the node passes on."""
         node = tensor.grad_fn
         if node is None or node not in self:
             return
@@ -57,7 +57,7 @@ class PrivateNodes:
             node.register_hook(partial(_restore_gradients, range(len(node.next_functions))))
 
     def unseen_reader(self, graph: Graph) -> str:
-        """Name a node whose forward has got our layout, since no function mode has seen it; empty if there is none."""
+        """Name a node whose forward got a private tensor unseen by the function mode; empty if there is none."""
         for node in graph.nodes:
             number = node_number(node)
             if number in self._numbers:

@@ -1,4 +1,4 @@
-"""The operators through which images keep our layout.
+"""Lists the operators that may get channels-last activations where the plain loop has the usual layout.
 
 An operator may be listed if all of this holds, which `tests/waves/kernels/layout/test_safe.py` tries for each:
 
@@ -35,13 +35,14 @@ SUMS = frozenset(
         *(F.avg_pool2d, F.adaptive_avg_pool2d, F.interpolate, *_named("mean", "sum")),
     }
 )
-"""These add in another order, so an audit compares each of their results."""
+"""The operators that add in another order in channels-last, so an audit compares each of their results."""
 
 COMBINING = frozenset(_named("add", "sub", "mul", "div", "cat", "concat"))
-"""Any of their operands may have our layout. For all others the first one must, since it may be the result."""
+"""The operators whose channels-last operand may be in any position. In all others it must come first, since the first
+operand may be the result."""
 
 SPLITS = frozenset(_named("chunk", "split"))
-"""They return views. Autograd allows no write to those or their base, so it never looks at their strides."""
+"""The operators that return views. Autograd allows no write to these or their base, so it ignores their strides."""
 
 SAFE = frozenset(
     {

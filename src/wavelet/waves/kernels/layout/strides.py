@@ -1,4 +1,4 @@
-"""Telling layouts apart by their exact strides.
+"""Tells memory layouts apart by their exact strides.
 
 ``is_contiguous`` ignores the stride of a dimension of size one, but torch reads it to choose a kernel and the layout of
 a result. So one image may count as contiguous in one layout, and be treated as if it had the other.
@@ -13,13 +13,13 @@ from wavelet._utils._torch import processor
 
 
 def is_channels_last(images: Tensor) -> bool:
-    """Whether images have the strides of new ones in that layout."""
+    """Whether images have the strides of a newly allocated channels-last tensor."""
     _, channels, height, width = images.shape
     return images.stride() == (height * width * channels, 1, width * channels, channels) and width * channels > 1
 
 
 def has_usual_strides(tensor: Tensor) -> bool:
-    """Whether a tensor has the strides of a new one."""
+    """Whether a tensor has the strides of a newly allocated contiguous tensor."""
     usual = 1
     for size, stride in zip(reversed(tensor.shape), reversed(tensor.stride()), strict=True):
         if stride != usual:
@@ -29,7 +29,7 @@ def has_usual_strides(tensor: Tensor) -> bool:
 
 
 def has_usual_order(tensor: Tensor) -> bool:
-    """Whether a tensor leads torch to results with the usual strides, as slices and expansions of a new one do too."""
+    """Whether operators on this tensor give contiguous results, as for a contiguous one, its slices and expansions."""
     if type(tensor) not in (Tensor, nn.Parameter) or tensor.layout is not torch.strided:
         return False
     if tensor.dim() < 2:
@@ -41,7 +41,7 @@ def has_usual_order(tensor: Tensor) -> bool:
 
 
 def with_usual_strides(tensor: Tensor) -> Tensor:
-    """Return the tensor if it has them, and otherwise a copy."""
+    """Return the tensor if it has the usual strides, and otherwise a contiguous copy."""
     if has_usual_strides(tensor):
         return tensor
     are_images = tensor.dim() == 4 and tensor.is_cpu and tensor.dtype == torch.float32
@@ -52,8 +52,9 @@ def with_usual_strides(tensor: Tensor) -> Tensor:
 
 
 def _transposed(images: Tensor) -> Tensor:
-    """Shuffling the channels of one long pixel transposes an image on one thread, in half the time of torch's copy.
+    """Return a contiguous copy of channels-last images.
 
+    Shuffling the channels of one long pixel transposes an image on one thread, in half the time of torch's copy.
     Torch leaves that to FBGEMM, which raises on an x86 processor without AVX2.
     """
     count, _, height, width = images.shape

@@ -1,7 +1,7 @@
-"""Convolutions of images whose class sees every operator, such as one that carries metadata from layer to layer.
+"""Fast convolutions for tensor subclasses with ``__torch_function__``, such as images that carry metadata.
 
-The class gets the call as in the plain loop. Only where it passes that on to torch does a kernel take over, and the
-result has the usual layout again before the class sees it. So each such convolution pays for two copies.
+The subclass gets the call as in the plain loop. Only where it passes the call on to torch does a kernel take over, and
+the result has the usual layout again before the class sees it. So each such convolution pays for two copies.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from wavelet._utils.blame import delegate
 from wavelet.waves.kernels.interface import Handler
 
 _MIN_FILTERS = 32 * 32
-"""Of 3 × 3 filters, for which Winograd's algorithm saves more than those copies take."""
+"""The fewest 3 × 3 filters for which Winograd's algorithm saves more time than the two copies take."""
 
 
 def may_gain_inside_subclass(args: Sequence[Any]) -> bool:
-    """Whether the arguments of ``torch.conv2d`` are such images, with ordinary memory, and many 3 × 3 filters."""
+    """Whether ``torch.conv2d`` gets a tensor subclass with ordinary memory, and many 3 × 3 filters."""
     if len(args) < 2 or type(args[0]) in (Tensor, nn.Parameter) or type(args[1]) is not nn.Parameter:
         return False
     images, weight = args[:2]

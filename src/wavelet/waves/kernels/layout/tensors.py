@@ -1,4 +1,4 @@
-"""The tensors that have our layout, and giving them the plain loop's strides back."""
+"""Tracks the private tensors, which Wavelet has made channels-last, and restores the plain loop's strides."""
 
 from __future__ import annotations
 
@@ -36,10 +36,11 @@ class _Entry(NamedTuple):
 
 
 class PrivateTensors:
-    """Knows those of one forward, and keeps none of them alive.
+    """Tracks the private tensors of one forward, and keeps none of them alive.
 
-    Each has the usual strides in the plain loop, or is a part of one that has. There is no other view or alias, since
-    making one restores the tensor first. So the memory can be replaced, and all later aliasing is the plain loop's.
+    Each has the usual strides in the plain loop, or is a part of a tensor that has. There is no other view or alias,
+    since making one restores the tensor first. So the memory can be replaced, and all later aliasing is the plain
+    loop's.
     """
 
     def __init__(self, nodes: PrivateNodes, writes: UncountedWrites) -> None:
@@ -48,14 +49,14 @@ class PrivateTensors:
         self._entries: dict[int, _Entry] = {}  # by the ids of the tensors
         # The memory that they have or have had, by its address, since DLPack gives it another storage.
         self._storages: dict[int, weakref.ref[UntypedStorage]] = {}
-        self._is_in_block = False  # a checkpointed one, whose operators save their tensors only later
+        self._is_in_block = False  # a checkpointed block, whose operators save their tensors only later
 
     def __contains__(self, tensor: object) -> bool:
         entry = self._entries.get(id(tensor))
         return entry is not None and entry.reference() is tensor
 
     def others_among(self, tensors: Iterable[Tensor]) -> list[Tensor]:
-        """Return those that are not private. Most are weights, for which the first test saves a call."""
+        """Return the tensors that are not private. Most are weights, for which the first test saves a call."""
         return [tensor for tensor in tensors if id(tensor) not in self._entries or tensor not in self]
 
     def add(self, tensor: Tensor, node: int | None = None) -> None:
@@ -95,7 +96,7 @@ class PrivateTensors:
                     self._restore_whole(tensor if base is None else base, first_reader)
 
     def restore_held(self, *, is_in_block: bool) -> None:
-        """Restore all that Python code can still reach, for `Kernel.release`. Only safe backwards read the others."""
+        """Restore the tensors that Python can still reach, for `Kernel.release`. Only safe backwards read the rest."""
         self.restore(held_by_python(entry.reference for entry in self._entries.values()))
         self._entries.clear()
         self._is_in_block = is_in_block
