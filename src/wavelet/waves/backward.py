@@ -1,4 +1,4 @@
-"""The backwards of a batch, in one wave or in several. They add to the same ``.grad`` in a fixed order."""
+"""Runs the backwards of a batch, in one wave or in several, so that they add to ``.grad`` in a fixed order."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ from wavelet.waves.weight_gradients import Lookup, WeightGradient, find_weight_g
 _MAX_QUEUED = 8
 """Weight gradients that may wait for the other wave. Each keeps an activation and its gradient in memory."""
 _MAX_QUEUED_FOR_FORWARD = 2
-"""The same for a forward that helps while it waits for that very memory."""
+"""The limit if the helper is a forward, which is itself waiting for the memory that the queue holds."""
 
 
 class Accumulation:
     """Orders the backwards of one batch: each adds to a parameter only after all earlier ones have.
 
     Attributes:
-        postponed: for each backward, the rows of tied embeddings, which are added when all backwards are done. They
+        postponed: For each backward, the rows of tied embeddings, which are added when all backwards are done. They
             come last in a backward and the output layer comes first, so ordering them would serialize the backwards.
-        postpones: whether that is allowed. A budget cannot count on it, since the rows pile up.
-        tied: the ids of those embeddings.
+        postpones: Whether rows may be postponed. A budget cannot count on it, since the rows pile up.
+        tied: The ids of the embedding weights whose rows are postponed.
     """
 
     def __init__(self, turns: Turns, *, postpones: bool = False) -> None:
@@ -60,7 +60,7 @@ class Accumulation:
             self.turns.changed()
 
     def order(self, leaf: Tensor) -> None:
-        """Let autograd's own accumulation into ``leaf`` keep the order."""
+        """Hook ``leaf``, so that autograd's own accumulation into it follows the order of the backwards."""
         if id(leaf) not in self._hooks and leaf.requires_grad:
             self._hooks[id(leaf)] = (
                 leaf,
@@ -102,14 +102,14 @@ class Backward:
     """One backward. It is made on the caller's thread, in order, and may run on any.
 
     Args:
-        loss: already weighted.
-        graph: of that loss.
-        accumulation: of the batch.
-        ordered: whether other backwards may run at the same time.
-        direct: whether to compute weight gradients apart from autograd.
-        microbatches: how many the loss is a sum of. No other thread may `help` with several.
-        is_alone: whether its batch has one microbatch and one wave.
-        on_complete: called with each parameter that this backward has finished, in a fixed order.
+        loss: The loss, already multiplied by its weight.
+        graph: The autograd graph of the loss.
+        accumulation: Orders this backward among the other backwards of the batch.
+        ordered: Whether other backwards may run at the same time.
+        direct: Whether to compute weight gradients outside autograd.
+        microbatches: The number of microbatches that the loss sums. With several, no other thread may `help`.
+        is_alone: Whether the batch has one microbatch and one wave.
+        on_complete: Called with each parameter that this backward has finished, in a fixed order.
     """
 
     pending: Counter[int]
@@ -129,19 +129,19 @@ class Backward:
         on_complete: Callable[[Tensor], None] | None = None,
     ) -> None:
         self._losses, self._accumulation, self._on_complete = [loss], accumulation, on_complete
-        self._earlier = [each.pending for each in accumulation.backwards if not each.is_done]
+        self._earlier = [earlier.pending for earlier in accumulation.backwards if not earlier.is_done]
         self.weights = find_weight_gradients(graph, microbatches, is_alone=is_alone) if direct else []
-        taken = {leaf for each in self.weights for leaf in each.leaves}
+        taken = {leaf for weight in self.weights for leaf in weight.leaves}
         self._leaves = [tensor for leaf, tensor in graph.leaves.items() if leaf not in taken and tensor.requires_grad]
-        dense = {each.leaves[0] for each in self.weights if not isinstance(each, Lookup)}
+        dense = {weight.leaves[0] for weight in self.weights if not isinstance(weight, Lookup)}
         self._tied = {
-            each
-            for each in self.weights
-            if ordered and accumulation.postpones and isinstance(each, Lookup) and each.leaves[0] in dense
+            weight
+            for weight in self.weights
+            if ordered and accumulation.postpones and isinstance(weight, Lookup) and weight.leaves[0] in dense
         }
         self.pending = Counter(map(id, self._leaves))
         self.pending.update(
-            id(parameter) for each in self.weights if each not in self._tied for parameter in each.parameters
+            id(parameter) for weight in self.weights if weight not in self._tied for parameter in weight.parameters
         )
         self._unreached = self.pending.copy()
         self._repeated = {key for key, count in self.pending.items() if count > 1}  # as for a head in chunks
@@ -152,17 +152,17 @@ class Backward:
         self._postponed: list[Callable[[], None]] = []
         for leaf in self._leaves if ordered or on_complete else ():
             accumulation.order(leaf)
-        accumulation.tied.update(id(each.parameters[0]) for each in self._tied)
+        accumulation.tied.update(id(weight.parameters[0]) for weight in self._tied)
         accumulation.postponed.append(self._postponed)
         accumulation.backwards.append(self)
 
     def run(self) -> None:
         """Add the gradient to ``.grad``."""
-        hooks = [each.node.register_prehook(partial(self._reached, each)) for each in self.weights]
+        hooks = [weight.node.register_prehook(partial(self._reached, weight)) for weight in self.weights]
         self._accumulation.enter(self)
         try:
             # Autograd computes only what leads to these inputs, and so skips the weight gradients that are ours.
-            inputs: Any = [*self._leaves, *(GradientEdge(each.node, 0) for each in self.weights)]
+            inputs: Any = [*self._leaves, *(GradientEdge(weight.node, 0) for weight in self.weights)]
             delegate(torch.autograd.backward, self._losses.pop(), inputs=inputs if self.weights else None)
             self._has_ended = True
             self._accumulation.notify()
@@ -181,8 +181,8 @@ class Backward:
     def help(self, until: Callable[[], bool] | None = None) -> None:
         """On another thread: compute weight gradients until the backward ends, or ``until`` a condition holds.
 
-        Which thread computes one depends on timing. The result does not, since both use as many intra-op threads, and
-        a weight with several products gets all of them from the backward's own thread.
+        Which thread computes a gradient depends on timing. The result does not, since both use as many intra-op
+        threads, and a weight with several products gets all of them from the backward's own thread.
         """
 
         def is_over() -> bool:
@@ -214,7 +214,7 @@ class Backward:
         self._accumulation.wait(lambda: not any(pending[key] > 0 for pending in self._earlier))
 
     def after(self, parameter: Tensor) -> None:
-        """Autograd has added to ``parameter``."""
+        """Record that autograd has added to ``parameter``."""
         self.pending[id(parameter)] -= 1
         self._accumulation.notify()
         self._report([parameter])
@@ -255,7 +255,7 @@ class Backward:
         if self._on_complete is None:
             return
         for parameter in reached:
-            self._unreached[id(parameter)] -= 1  # one with several uses must not hold up the others until its last
+            self._unreached[id(parameter)] -= 1  # a reused parameter must not delay others until its last use
             if self._unreached[id(parameter)] <= 0 and id(parameter) not in self._accumulation.tied:
                 self._unreported.append(parameter)
         while self._unreported and self.pending[id(self._unreported[0])] <= 0:

@@ -59,7 +59,10 @@ class BufferSlots:
         return [None if value is None else value.detach().clone() for value in self.values()]
 
     def numbers(self) -> dict[int, Tensor]:
-        """Copies of those with one number, which may count batches; BatchNorm's counts what its means have seen."""
+        """Copies of the one-element buffers, which may count batches, by index.
+
+        BatchNorm's counter is left out, since it counts what the running means have seen.
+        """
         return {
             index: value.detach().clone()
             for index, (value, (_, name)) in enumerate(zip(self.values(), self._slots, strict=True))
@@ -89,7 +92,7 @@ def _transfer(targets: Values, sources: Values, put: Callable[[int, Tensor | Non
 
 
 def cloned(value: Tensor | None) -> Tensor | None:
-    """A buffer as another tensor, without history; a sparse one, as a graph's adjacency, shares its elements."""
+    """Return a detached copy of a buffer. A sparse buffer, such as a graph's adjacency, is only detached."""
     return None if value is None else value.detach().clone() if value.layout == torch.strided else value.detach()
 
 
@@ -114,11 +117,11 @@ _SHARED = (Enum, FunctionType, BuiltinFunctionType, partial)
 
 
 ABSENT = object()
-"""In place of the value of an attribute that is not there."""
+"""Stands for the value of a missing attribute."""
 
 
 def is_simple(value: Any) -> bool:
-    """Whether it is a plain value, which a saved state may hold."""
+    """Whether a value is a number, a string, None or a tuple of these, which a saved state may hold."""
     return isinstance(value, _SIMPLE) or (type(value) is tuple and all(map(is_simple, value)))
 
 
@@ -127,7 +130,7 @@ def _is_shared(value: Any) -> bool:
 
 
 def attributes_of(modules: Sequence[nn.Module]) -> dict[Slot, Any]:
-    """Those that the modules of all replicas may share."""
+    """Return the attributes that all replicas may share: simple values, enums and functions."""
     return {
         (index, name): value
         for index, module in enumerate(modules)
@@ -137,7 +140,7 @@ def attributes_of(modules: Sequence[nn.Module]) -> dict[Slot, Any]:
 
 
 def write(values: Mapping[Slot, Any], modules: Sequence[nn.Module]) -> None:
-    """Set them, or remove what was absent."""
+    """Set attributes of the modules. The value `ABSENT` removes an attribute."""
     for (index, name), value in values.items():
         if value is ABSENT:
             vars(modules[index]).pop(name, None)
@@ -149,7 +152,7 @@ class Attributes:
     """Tracks the plain attributes of the user's modules.
 
     Args:
-        modules: in the order of ``model.modules()``.
+        modules: The user's modules, in the order of ``model.modules()``.
     """
 
     def __init__(self, modules: Sequence[nn.Module]) -> None:
@@ -159,7 +162,7 @@ class Attributes:
         self._num_attributes = self._count()
         self._passed_on: list[Slot] = []
         self.changed: dict[Slot, Any] = {}
-        """By the user."""
+        """The attributes that the user has changed, with their new values."""
         self.num_changes = 0
 
     def look(self) -> None:
@@ -173,7 +176,7 @@ class Attributes:
             self.num_changes += 1
 
     def look_for_new(self) -> None:
-        """Know also those that were set since the model was copied, as by ``gradient_checkpointing_enable()``."""
+        """Also track the attributes added since the model was copied, as by ``gradient_checkpointing_enable()``."""
         if self._count() != self._num_attributes:
             self._num_attributes = self._count()
             new = attributes_of(self._modules).keys() - {*self._slots, *self._passed_on}
@@ -182,16 +185,16 @@ class Attributes:
             self._seen = [*seen, *[None] * len(new)]
 
     def pass_on(self, slots: Iterable[Slot]) -> None:
-        """From now on let what a forward leaves there be what the next one finds."""
+        """From now on, carry these attributes over from each forward to the next."""
         self._passed_on = sorted({*self._passed_on, *slots})
         self._set_slots(slot for slot in self._slots if slot not in self._passed_on)
 
     def passed_on(self) -> dict[Slot, Any]:
-        """What the next forward finds."""
+        """Return the carried-over attributes, as the next forward will find them."""
         return {(index, name): vars(self._modules[index]).get(name, ABSENT) for index, name in self._passed_on}
 
     def left_by(self, modules: Sequence[nn.Module]) -> None:
-        """A forward has run in a replica's ``modules``."""
+        """After a forward in a replica's ``modules``, copy the carried-over attributes to the user's modules."""
         left = {(index, name): vars(modules[index]).get(name, ABSENT) for index, name in self._passed_on}
         write(left, self._modules)
 

@@ -24,20 +24,21 @@ def has_compiled_parts(model: nn.Module) -> bool:
 
 
 def are_any_compiled(modules: Iterable[nn.Module]) -> bool:
-    """The same, given all of a model's modules."""
+    """Whether any of the modules is itself compiled. This does not import the compiler."""
     return "torch._dynamo" in sys.modules and any(map(is_itself_compiled, modules))
 
 
 def compiled_forward(model: nn.Module, *, release_lock: bool) -> Any:
     """Return the forward of ``model``, compiled as a whole.
 
-    It is wrapped in a function of ours: models that are alike, as replicas are, share a code object and so what was
-    compiled; others do not, for the compiler gives up on one after eight versions.
+    The forward is wrapped in a function of ours. Models of the same structure, such as replicas, share its code object,
+    and so the compiled code. Other models get their own, since the compiler gives up on a code object after eight
+    versions.
 
     Args:
-        model: the user's, or a replica.
-        release_lock: let compiled code run without the interpreter's lock, or the waves would take turns. On the CPU
-            the default wrapper of compiled code is Python and holds it through each kernel; the one in C++ does not.
+        model: The user's model, or a replica.
+        release_lock: Whether compiled code runs without the GIL, so that the waves can overlap. On the CPU the default
+            Python wrapper holds the GIL through each kernel, and the C++ wrapper does not.
     """
     number = _numbers.setdefault(_outline(model), len(_numbers))
     forward = model.forward

@@ -28,11 +28,11 @@ class Forwarded(NamedTuple):
     """What a forward leaves for its backward.
 
     Args:
-        loss: weighted; None if the microbatch has nothing to learn from.
-        graph: of the loss; None for torch's own ``backward()``, which needs a serial schedule.
-        watcher: told when the backward is done.
-        obstacle: why the rest of the batch must run serially; None if it need not.
-        around: surrounds the backward.
+        loss: The weighted loss; None if the microbatch has nothing to learn from.
+        graph: The loss's autograd graph; None for torch's own ``backward()``, which needs a serial schedule.
+        watcher: Is notified when the backward is done.
+        obstacle: The reason why the rest of the batch must run serially, or None.
+        around: Returns the context in which the backward runs.
     """
 
     loss: Tensor | None
@@ -48,7 +48,7 @@ class Work(Protocol):
     direct: bool
     """Whether weight gradients may be computed apart from autograd, which changes their last bits."""
     is_bounded: bool
-    """Whether it must take no more memory than a budget has measured for it."""
+    """Whether the work must take no more memory than a budget has measured for it."""
     on_complete: Callable[[Tensor], None] | None
     """Called during the last backward with parameters whose gradient is complete."""
 
@@ -59,15 +59,15 @@ class Work(Protocol):
         """Return what the last backward starts from, given its weighted loss."""
 
     def last_backward(self) -> AbstractContextManager[Any]:
-        """Surround the last backward."""
+        """Return the context in which the last backward runs."""
 
 
 class Executor:
     """Owns the waves' threads, which start when a schedule first needs them.
 
     Args:
-        device: where the model is.
-        timeout: seconds without progress before a wait raises `NoProgressError`.
+        device: The model's device.
+        timeout: The seconds without progress before a wait raises `NoProgressError`.
     """
 
     def __init__(self, device: torch.device, timeout: float) -> None:
@@ -113,7 +113,9 @@ class Executor:
         tasks: dict[tuple[str, int], Callable[[], None]] = {}
         forwarded: dict[int, Forwarded] = {}
         backwards = {
-            each.microbatch: (*each.joins, each.microbatch) for each in schedule.actions if each.kind == "backward"
+            action.microbatch: (*action.joins, action.microbatch)
+            for action in schedule.actions
+            if action.kind == "backward"
         }
 
         def wait(after: tuple[int, ...] | None) -> None:
@@ -134,7 +136,7 @@ class Executor:
                 obstacle = obstacle or forwarded[index].obstacle
                 if index in backwards:
                     tasks["backward", index], tasks["weights", index] = self._tasks(
-                        [forwarded.pop(each) for each in backwards[index]],
+                        [forwarded.pop(microbatch) for microbatch in backwards[index]],
                         work,
                         accumulation,
                         overlaps=schedule.waves > 1 and not obstacle,
@@ -161,7 +163,7 @@ class Executor:
     ) -> tuple[Callable[[], None], Callable[[], None]]:
         """Return the work of a ``backward`` action and of its ``weights`` action."""
         loss, graph = _joined(forwarded)
-        watchers = [each.watcher for each in forwarded]
+        watchers = [microbatch.watcher for microbatch in forwarded]
         around = forwarded[-1].around
         if is_last and loss is not None:
             loss = work.last_loss(loss)
@@ -236,10 +238,10 @@ def _range(action: Action) -> AbstractContextManager[Any]:
 
 def _joined(forwarded: list[Forwarded]) -> tuple[Tensor | None, Graph | None]:
     """Return the loss and the graph of one backward for all of these microbatches."""
-    losses = [each.loss for each in forwarded if each.loss is not None]
+    losses = [part.loss for part in forwarded if part.loss is not None]
     if len(losses) < 2:
-        return next(((each.loss, each.graph) for each in forwarded if each.loss is not None), (None, None))
-    interleave([Graph(each) for each in losses])  # with the nodes that weigh them, or those would hold one back
+        return next(((part.loss, part.graph) for part in forwarded if part.loss is not None), (None, None))
+    interleave([Graph(loss) for loss in losses])  # with the nodes that weigh them, or those would hold one back
     total = sum(losses[1:], losses[0])
     return total, Graph(total)
 

@@ -1,4 +1,7 @@
-"""Faults in Wavelet's own code. They are never blamed on the loss: the batch runs plainly, with a warning."""
+"""Recognizes and reports bugs in Wavelet's own code.
+
+The batch then runs plainly with a warning, and the loss is never blamed.
+"""
 
 from __future__ import annotations
 

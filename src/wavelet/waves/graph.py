@@ -1,4 +1,4 @@
-"""Reading the autograd graph of a loss: what it trains and saves, and whether another thread may run its backward."""
+"""Reads the autograd graph of a loss: what it trains and saves, and whether another thread may run its backward."""
 
 from __future__ import annotations
 
@@ -25,17 +25,17 @@ from wavelet.waves.refusal import Code, Feature, Refusal
 
 
 class Graph:
-    """The nodes below a loss, or below several tensors.
+    """The autograd nodes that are reachable from a loss, or from several tensors.
 
     Attributes:
-        nodes: all nodes except those that accumulate a gradient.
-        leaves: for each accumulating node, the tensor whose ``.grad`` it writes.
-        uses: for each node, how many edges lead to it.
-        kinds: the types of ``nodes``.
+        nodes: All nodes except those that accumulate a gradient.
+        leaves: For each accumulating node, the tensor whose ``.grad`` it writes.
+        uses: For each node, how many edges lead to it.
+        kinds: The types of ``nodes``.
     """
 
     def __init__(self, *roots: Tensor) -> None:
-        self.nodes: list[Any] = list(dict.fromkeys(each.grad_fn for each in roots if each.grad_fn is not None))
+        self.nodes: list[Any] = list(dict.fromkeys(root.grad_fn for root in roots if root.grad_fn is not None))
         self.leaves: dict[Any, Tensor] = {}
         uses: dict[Any, int] = {}
         for node in self.nodes:  # grows while it is read
@@ -63,7 +63,7 @@ class Graph:
         return graph
 
     def leaves_below(self, nodes: Iterable[Any]) -> list[Tensor]:
-        """Return the leaves that some of its nodes pass a gradient on to."""
+        """Return the leaves that ``nodes`` pass a gradient on to."""
         waiting = list(nodes)
         seen = set(waiting)
         while waiting:
@@ -75,10 +75,13 @@ class Graph:
     def activation_bytes(self) -> int:
         """Return the memory that the graph holds for its backward, without the parameters."""
         held = (
-            each for node in self.nodes for each in saved_tensors(node) if type(each) is Tensor and not each.is_sparse
+            tensor
+            for node in self.nodes
+            for tensor in saved_tensors(node)
+            if type(tensor) is Tensor and not tensor.is_sparse
         )
-        storages = {each.untyped_storage() for each in held if not isinstance(base_of(each), nn.Parameter)}
-        return sum(each.nbytes() for each in storages)
+        storages = {tensor.untyped_storage() for tensor in held if not isinstance(base_of(tensor), nn.Parameter)}
+        return sum(storage.nbytes() for storage in storages)
 
     def obstacle(self) -> Refusal | None:
         """Say why the backward must run alone on the caller's thread; None if it need not.
@@ -101,7 +104,7 @@ def interleave(graphs: Sequence[Graph]) -> None:
         for graph in graphs
         for place, node in enumerate(sorted(graph.nodes, key=node_number))
     ]
-    placed.sort(key=lambda each: each[0])
+    placed.sort(key=lambda pair: pair[0])
     for (_, node), number in zip(placed, sorted(node_number(node) for _, node in placed), strict=True):
         set_node_number(node, number)
 
@@ -110,11 +113,11 @@ class SavedByNode(NamedTuple):
     """The dense tensors that one node of a graph has saved.
 
     Args:
-        node: of the autograd graph.
-        number: how many nodes its forward had made before it.
-        parameters: those among them, of which the node may hold views.
-        statistics: those of BatchNorm, if the node reads them.
-        activations: all others.
+        node: The autograd node.
+        number: How many nodes the forward had made before this node.
+        parameters: The parameters that the node has saved, whole or as views.
+        statistics: BatchNorm's running statistics, if the node reads them.
+        activations: The other saved tensors.
     """
 
     node: Any
@@ -125,12 +128,12 @@ class SavedByNode(NamedTuple):
 
     @property
     def tensors(self) -> list[Tensor]:
-        """All of them."""
+        """The parameters, statistics and activations together."""
         return [*self.parameters, *self.statistics, *self.activations]
 
 
 def saved_by_nodes(graph: Graph, first_node: int) -> list[SavedByNode]:
-    """Return what the nodes have saved, in the order of a forward that began with the node of this number."""
+    """Return what each node has saved, in forward order. ``first_node`` is the forward's first sequence number."""
     found = []
     with without_dispatch_modes():  # which cannot pass on the Python numbers that a graph has saved
         for node in graph.nodes:

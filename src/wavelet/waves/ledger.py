@@ -1,4 +1,4 @@
-"""What may be rewritten in the forwards of one batch, and what has been."""
+"""Records which parts of the fast path an attempt at a batch may use, which it has used, and its first failure."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from wavelet.waves.shadows import Shadows
 from wavelet.waves.uncounted_writes import UncountedWrites
 
 TOKENS = Feature.TOKENS
-"""Skipping as such. The next six parts need it."""
+"""Skipping as such. The parts from `PREFIXES` to `PACKED_ATTENTION` need it."""
 PREFIXES = Feature.PREFIXES
 FUSED_HEADS = Feature.FUSED_HEADS
 QUANTIZED = Feature.QUANTIZED
@@ -31,7 +31,7 @@ IMAGE_KERNELS = frozenset({CHANNELS_LAST, Feature.FAST_CONVOLUTIONS})
 """An audit compares each of their calls, and goes on with torch's values; see `wavelet.waves.kernels.own_results`."""
 
 NEEDS_SKIPPED = "the result needs activations that would be skipped"
-"""That need not be a dependence on the padding's tokens. A model may put zeros there, which a convolution reads."""
+"""This need not mean that the padding's tokens matter. A model may put zeros there, which a convolution reads."""
 COMPILED_FUNCTION = Refusal(Code.COMPILED, "the loss calls a compiled function", TOKENS)
 
 
@@ -40,12 +40,12 @@ class Products:
     """The multiplications of the linear layers.
 
     Args:
-        total: those that the plain loop makes.
-        at_padding: the part of ``total`` that is for padding.
-        at_prefixes: the part that was saved since samples share a prefix.
-        computed: those that were made.
-        repeated: the part of ``computed`` that was made for selected tokens, before all were needed after all.
-        waiting: by the id of each weight that a layer has put off, how many of its calls have not computed all tokens.
+        total: The multiplications that the plain loop makes.
+        at_padding: The part of ``total`` that is for padding.
+        at_prefixes: The part of ``total`` that was saved since samples share a prefix.
+        computed: The multiplications that were made.
+        repeated: The part of ``computed`` that was made for selected tokens, before all were needed after all.
+        waiting: For the id of each deferred layer's weight, how many of its calls have not computed all tokens.
     """
 
     total: int = 0
@@ -60,36 +60,36 @@ class Ledger:
     """The record of one attempt at a batch.
 
     Args:
-        parts: those that may be used.
-        is_trial: whether a few samples stand for a batch, so that each part is used however little it saves.
-        stand_ins: the values at skipped tokens in a run that is compared with the plain loop; None in any other.
-        is_bounded: whether a forward must take no more memory than one that was measured.
-        is_lenient: whether the forward must not raise for a failure, since other ranks wait for it.
-        has_dropout: whether the fast dropout drops anything.
+        parts: The parts of the fast path that may be used.
+        is_trial: Whether a few samples stand for a batch, so that each part is used however little it saves.
+        stand_ins: The values at skipped tokens in a run that is compared with the plain loop; None in any other.
+        is_bounded: Whether a forward must take no more memory than a budget has measured.
+        is_lenient: Whether the forward must not raise for a failure, since other ranks wait for it.
+        has_dropout: Whether the fast dropout drops anything.
         evaluates: Whether no backward follows the forward.
 
     Attributes:
-        is_measuring: whether a budget measures the forwards, which then take each way that depends on the values.
-        used: the parts that have changed an operator.
-        declined: for each part that has left a call to torch, the reason that `decline` has kept.
-        products: of all forwards so far.
-        has_padding: whether any padding was skipped.
-        has_arranged: whether any tensor has stayed packed on its way to attention, even if it never got there.
-        calls_compiled: whether a compiled function was called, which the fast path can only run uncompiled.
+        is_measuring: Whether a budget is measuring the forwards, which then take every path that depends on values.
+        used: The parts that have changed an operator.
+        declined: For each part that has left a call to torch, the reason that `decline` has kept.
+        products: The multiplication counts of all forwards so far.
+        has_padding: Whether any padding was skipped.
+        has_arranged: Whether any tensor has stayed packed on its way to attention, even if it never got there.
+        calls_compiled: Whether a compiled function was called, which the fast path can only run uncompiled.
         lazy_root: FSDP's root module, if it has returned a deferred tensor and so may not notice the backward.
-        shared_inputs: the activations with a shared prefix that the forward has made require a gradient.
-        masked_calls: the numbers of the autograd nodes of each call that has skipped by a mask which the loss made.
-        paddings: where the features of calls are padded, which the batch shows only at another resolution.
-        kept_in: the attributes of modules in which the forward has kept values.
-        padding_uses: the names of the uses of padding that an audit must have seen, by the name of that padding.
-        read_paddings: the names of those paddings that the loss has been found to read.
-        wrong_results: in an audit, the name and the error of each kernel's first result that differs from torch's.
-        is_in_our_layout: whether the running operator has images whose layout is not the plain loop's.
-        uncounted_writes: to the activations that kernels rely on.
+        shared_inputs: The activations with a shared prefix on which the forward has set ``requires_grad``.
+        masked_calls: The autograd node numbers of each call that has skipped tokens by a mask which the loss made.
+        paddings: The padding masks of downsampled features, which the batch shows only at another resolution.
+        kept_in: The module attributes in which the forward has kept values.
+        padding_uses: For the name of each padding, the names of its uses, which an audit must have seen.
+        read_paddings: The names of the paddings that the loss has been found to read.
+        wrong_results: In an audit, the name and the error of each kernel's first result that differs from torch's.
+        is_in_our_layout: Whether the running operator has images that Wavelet has made channels-last.
+        uncounted_writes: Watches the activations that kernels rely on for writes that autograd does not count.
         has_made_up_values: Whether any tensor has had values at skipped tokens, unlike one that has stayed packed.
         shadows: Follow the made-up values of an evaluation that skips tokens; otherwise None.
-        failure: why the result cannot be used, if it cannot. Its feature is the part to do without.
-        alarms: the failures that tensors show. Those on a GPU count once they are read, before the last `verify`.
+        failure: The reason why the result cannot be used, or None. Its feature is the part to do without.
+        alarms: Failure flags held in tensors. Flags on a GPU count once they are read, before the last `verify`.
     """
 
     def __init__(
@@ -138,27 +138,27 @@ class Ledger:
         self.products.at_padding += at_padding
 
     def count_computed(self, multiplications: int, at_prefixes: int = 0) -> None:
-        """Count those that were made, and those that shared prefixes have saved beside them."""
+        """Count the multiplications that were made, and the multiplications that shared prefixes have saved."""
         self.products.computed += multiplications
         self.products.at_prefixes += at_prefixes
 
     def count_unskipped(self, multiplications: int) -> None:
-        """Count those of a layer that has run as in the plain loop."""
+        """Count the multiplications of a layer that has run as in the plain loop."""
         self.count_layer(multiplications)
         self.count_computed(multiplications)
 
     def count_repeated(self, multiplications: int) -> None:
-        """Count those that have turned out to be made twice."""
+        """Count multiplications that have turned out to be made twice."""
         self.products.repeated += multiplications
 
     def count_waiting(self, weight_id: int, change: int) -> None:
-        """Count a call of a linear layer that is put off, or with -1 one that has now computed all tokens."""
+        """Add 1 for a deferred call of a linear layer, or -1 once the call has computed all tokens."""
         waiting = self.products.waiting
         waiting[weight_id] = waiting.get(weight_id, 0) + change
 
     @contextmanager
     def not_counting(self) -> Iterator[None]:
-        """Surround work that does not belong to the forward, such as its recomputation."""
+        """Discard the counts made in this context, for work outside the forward such as its recomputation."""
         before = replace(self.products, waiting=self.products.waiting.copy())
         try:
             yield
@@ -207,19 +207,19 @@ class Ledger:
         self.shared_inputs.append(tensor)
 
     def note_masked_call(self, nodes: range) -> None:
-        """Record a call of which only the backward can show that nothing reads what its mask hides."""
+        """Record the nodes of a masked call. Only the backward can show that nothing reads its masked tokens."""
         self.masked_calls.append(nodes)
 
     def note_downsampled_padding(self, padding: Tensor) -> None:
-        """Record where outputs may differ from the plain loop's."""
+        """Record the padding of downsampled features, where outputs may differ from the plain loop's."""
         self.paddings.append(padding)
 
     def note_kept_values(self, places: set[str]) -> None:
-        """Record values of which only an audit can show that they do not depend on skipped tokens."""
+        """Record where values were kept. Only an audit can show that they do not depend on skipped tokens."""
         self.kept_in |= places
 
     def note_padding_uses(self, by_padding: Mapping[str, set[str]]) -> None:
-        """Record those of a forward."""
+        """Record how a forward has used each padding."""
         for padding, uses in by_padding.items():
             self.padding_uses.setdefault(padding, set()).update(uses)
 
@@ -228,13 +228,13 @@ class Ledger:
         self.is_in_our_layout = is_ours
 
     def note_wrong_result(self, kernel: Feature, name: str, error: float) -> None:
-        """Record one that fails the audit."""
+        """Record a kernel's result that differs from torch's, which fails the audit."""
         self.wrong_results.setdefault(kernel, (name, error))
 
     def decline(self, part: Feature, reason: Refusal) -> None:
         """Record why a part leaves a call to torch, which is no failure. The schedule shows it if the part never runs.
 
-        Most models have a few calls that are too small, so any other reason takes the place of that one.
+        Most models have a few calls that are too small, so any other reason replaces "too little to skip".
         """
         earlier = self.declined.get(part)
         if earlier is None or earlier.code is Code.TOO_LITTLE_TO_SKIP:
@@ -264,7 +264,7 @@ class Ledger:
             self.verify()
 
     def forgo(self, code: Code, text: str, part: Feature) -> None:
-        """Do without a part from now on, which is a failure if it has been used. A trial then keeps it."""
+        """Stop using a part. If it was already used, record a failure instead, except in a trial, which keeps it."""
         if part not in self.used:
             self.parts = {*self.parts} - {part}
             self.decline(part, Refusal(code, text))

@@ -1,4 +1,4 @@
-"""Reading what a loss function returned: the loss, its weight and the other outputs."""
+"""Parses what a loss function returned: the loss, its weight and the other outputs."""
 
 from __future__ import annotations
 
@@ -20,17 +20,22 @@ class WithoutLoss(NamedTuple):
 
 
 def num_targets(loss: Tensor, *, scaled: bool = True, waits: bool = False) -> float | None:
-    """How many targets a cross-entropy is the mean of, each times its class weight.
+    """Return the number of targets that a mean cross-entropy averages over, each counted with its class weight.
 
-    None for any other loss. Unless ``scaled`` is allowed, also None for a multiple of a cross-entropy, whose factor may
-    already weigh it. A GPU is asked only if the caller ``waits``, or if class weights leave no other way to know.
+    Returns None for any other loss.
+
+    Args:
+        loss: The loss, with its autograd graph.
+        scaled: Whether to accept a multiple of a cross-entropy, whose factor may already weigh it.
+        waits: Whether to wait for a GPU. If False, the result there is None, unless class weights leave no other way to
+            know the number.
     """
     node: Any = loss.grad_fn
-    for _ in range(0 if node is None else _NEAR):
-        name, before = type(node).__name__, [each for each, _ in node.next_functions if each is not None]
+    for _ in range(0 if node is None else _MAX_DEPTH_OF_CROSS_ENTROPY):
+        name, before = type(node).__name__, [below for below, _ in node.next_functions if below is not None]
         if name in ("NllLossBackward0", "NllLoss2DBackward0"):
             return _total_weight(node, waits=waits) if saved(node, "reduction") == _MEAN else None
-        smoothed = len(before) == 2 and all(type(each).__name__ == "MulBackward1" for each in before)
+        smoothed = len(before) == 2 and all(type(below).__name__ == "MulBackward1" for below in before)
         scaled |= smoothed
         if not smoothed and (len(before) != 1 or not (scaled or name == "ToCopyBackward0")):
             return None
@@ -47,17 +52,17 @@ def _total_weight(node: Any, *, waits: bool) -> float | None:
     return float(total) if is_read else None
 
 
-_NEAR = 6
-"""Steps from the loss: another type, a factor, label smoothing."""
+_MAX_DEPTH_OF_CROSS_ENTROPY = 6
+"""How many nodes are searched for the cross-entropy. A cast, a factor and label smoothing may come after it."""
 _MEAN = 1
-"""Among the reductions of ``nll_loss``, as autograd has them."""
+"""Autograd's number for ``reduction="mean"``."""
 
 
 def split_result(result: object) -> tuple[Tensor, float | None, Mapping[str, Any]]:
-    """The loss, its weight if there is one, and the other entries, detached.
+    """Return the loss, its weight or None, and the other outputs, which are detached.
 
     Raises:
-        ValueError: there is no scalar loss that requires a gradient, or the weight is no number of at least 0.
+        ValueError: There is no scalar loss that requires a gradient, or the weight is not a finite number >= 0.
     """
     if type(result) is WithoutLoss:
         return torch.zeros((), device="cpu"), None, result.outputs
@@ -88,5 +93,5 @@ def split_result(result: object) -> tuple[Tensor, float | None, Mapping[str, Any
 
 
 def detached(value: Any) -> Any:
-    """The same without its graph, which would hold the batch's memory; also inside objects such as caches."""
+    """Detach all tensors in a value, even inside objects such as caches. Their graph would hold the batch's memory."""
     return map_inside(value, lambda item: item.detach() if isinstance(item, Tensor) else item, enters=lambda item: True)

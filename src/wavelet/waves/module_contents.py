@@ -1,4 +1,4 @@
-"""Shallow copies of what some modules hold, with which a change to that is found and undone.
+"""Takes shallow copies of the attributes of modules, to find and undo what a forward assigns, adds or removes.
 
 1. The class and each attribute of each module are kept by identity. A parametrization replaces the class.
 2. So are the items of attributes that are lists, sets, deques or dicts, and of such containers in a small one. Hooks,
@@ -44,10 +44,10 @@ class Change(NamedTuple):
     """Something that differs from how it was captured.
 
     Args:
-        name: with the key of an item in a dict.
-        is_buffer: whether it is one.
-        place: the name of the user's attribute or container that holds it; empty for torch's own, and for a set.
-        new: what was put there.
+        name: The path of the changed attribute, followed by the key if an item of a dict has changed.
+        is_buffer: Whether a buffer has changed.
+        place: The name of the user's attribute or container with the change; empty for torch's own, and for a set.
+        new: The new value, or the added items.
     """
 
     name: str
@@ -66,13 +66,13 @@ class Container(NamedTuple):
 
 
 class ModuleContents:
-    """What some modules hold now, given their paths as ``named_modules`` does.
+    """Shallow copies of what some modules hold now. It takes pairs of path and module, as from ``named_modules``.
 
     Attributes:
-        attributes: a copy of each module's ``__dict__``.
-        filled: the containers that are not empty.
-        parameters, buffers, other_tensors: with their names.
-        holders: for the class of any value into which these copies do not look, the modules that hold one.
+        attributes: A copy of each module's ``__dict__``.
+        filled: The containers that are not empty.
+        parameters, buffers, other_tensors: The modules' tensors, as pairs of name and tensor.
+        holders: For each class of value that these copies do not look into, the modules that hold an instance.
     """
 
     def __init__(self, modules: Iterable[tuple[str, nn.Module]]) -> None:
@@ -122,7 +122,7 @@ class ModuleContents:
                         yield Change(f"{path}.{name}", is_buffer=False, place=place, new=items)
 
     def replaced_buffers(self) -> Iterator[Change]:
-        """Yield those of the `changes` that concern buffers."""
+        """Yield the `changes` that concern buffers."""
         for table in self._buffer_tables:
             yield from (change for change in _changes_in(table) if change.is_buffer)
 
@@ -183,7 +183,7 @@ class ModuleContents:
                     found.append((f"{path}.{name}", tensor))
 
     def _capture_items(self, name: str, container: Any) -> set[type]:
-        """Return the classes of the values that are left unopened."""
+        """Capture the containers and tensors in a container, and return the classes of the values left unopened."""
         if len(container) > _MAX_OPENED_ITEMS:
             return {type(container)}
         unopened = set()
@@ -221,7 +221,7 @@ def _changes_in(container: Container) -> Iterator[Change]:
 
 
 def _place_of(table: Container, key: Any) -> str:
-    """The keys of the user's own dict are left out, since each step may have a new one."""
+    """Return `Change.place` for an item. It omits the key in a user's dict, since each step may have a new key."""
     if table.holds == "attributes" and key not in OF_EVERY_MODULE:
         return f"{table.name}.{key}"
     return table.name if table.holds == "data" else ""

@@ -1,4 +1,4 @@
-"""A model's modules, parameters and buffers as flat lists, which are made once and then only compared.
+"""Caches a model's modules, parameters and buffers as flat lists, which are rebuilt only when the model changes.
 
 Torch's ``modules()`` enters a generator for each module at each level, and a step needs such a list a dozen times.
 Comparing the tables that the lists were made from runs no Python code for any module.
@@ -20,11 +20,11 @@ class ModuleTree:
     """The lists of a model, as of the last `update`.
 
     Attributes:
-        named_modules, named_parameters: as the model's methods of these names give them.
-        modules, parameters: the same without their names.
-        by_id, paths: each module and its name, by its id.
-        buffers: their places.
-        classes: of the modules, each once.
+        named_modules, named_parameters: The results of the model's methods of these names.
+        modules, parameters: The modules and the parameters without their names.
+        by_id, paths: Each module and its name, by the module's id.
+        buffers: The places where the modules hold their buffers.
+        classes: The distinct classes of the modules.
     """
 
     _is_scripted: bool
@@ -37,12 +37,12 @@ class ModuleTree:
 
     @classmethod
     def of(cls, model: nn.Module | ModuleTree) -> ModuleTree:
-        """Make one, unless the caller has kept one."""
+        """Return a new tree for a module, or the argument itself if it is a tree."""
         return model if isinstance(model, ModuleTree) else cls(model)
 
     def update(self) -> None:
-        """Follow any module that has changed its class, or has another child, parameter or buffer."""
-        if self._is_scripted:  # its tables are no dicts
+        """Rebuild the lists if any module has changed its class, or has another child, parameter or buffer."""
+        if self._is_scripted:  # its tables are not dicts
             self._make_lists()
             return
         outline, members = self._read_tables()
@@ -50,14 +50,14 @@ class ModuleTree:
             self._make_lists()
 
     def contents(self) -> ModuleContents:
-        """Return what the modules hold now. Only if anything has changed is that copied again, after an `update`."""
+        """Return what the modules hold now. After a change, this calls `update` and copies them again."""
         if self._contents is None or not self._contents.is_current() or self._is_scripted:
             self.update()
             self._contents = ModuleContents(self.named_modules)
         return self._contents
 
     def holders(self) -> dict[type, list[tuple[str, nn.Module]]]:
-        """Return those of the last `contents`, without comparing these again."""
+        """Return the ``holders`` of the last `contents`, without looking for changes."""
         return (self._contents or self.contents()).holders
 
     def of_kind(self, kind: Any) -> list[Any]:

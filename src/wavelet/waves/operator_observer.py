@@ -1,4 +1,4 @@
-"""Watching a forward for what neither its graph nor a snapshot of its modules shows afterwards.
+"""Watches a forward's operators for what neither its graph nor a snapshot of its modules shows afterwards.
 
 1. A write to a parameter or to a tensor that the loss function holds, also through ``.data``, a view or NumPy. The
    old values are kept, so that it can be undone.
@@ -9,8 +9,8 @@
    that a line changes when it runs for the first time can be undone: any tensor, a generator, and the modules whose
    methods have called it.
 
-The observer is a function mode. Where the fast path's own mode is on, that reports to it instead, since each mode adds
-a few microseconds to every operator.
+The observer is a function mode. Where the fast path's own mode is on, that mode reports to the observer instead, since
+each mode adds a few microseconds to every operator.
 
 For example, MoCo's loss runs ``key.data.mul_(0.99)`` for each parameter of its key encoder. If the attempt is then
 abandoned, `OperatorObserver.undo` restores them, and the repetition applies the momentum once, as the plain loop does.
@@ -132,20 +132,20 @@ class OperatorObserver:
     """Watches the forwards of one attempt or measurement.
 
     Args:
-        state: knows the modules whose parameters are watched.
-        loss_state: knows the other tensors whose writes must be undone.
+        state: The snapshots of the modules whose parameters are watched.
+        loss_state: The state that the loss reaches, with the other tensors whose writes must be undone.
         allows_backward: False interrupts a backward inside the loss, before it has changed any gradient.
-        program: what is known to be called, if an attempt that calls anything else will be abandoned.
-        before_call: sees each call first, and may wait or raise `Refused`.
+        program: The known calls, if an attempt that calls anything else will be abandoned.
+        before_call: Sees each call first, and may wait or raise `Refused`.
 
     Attributes:
-        written: the name of the first parameter that was written, or an empty string.
-        has_assigned: whether a new line has replaced the ``.data`` of a tensor.
-        reads_gradient: whether the forward has looked at the ``.grad`` of a parameter.
-        writes_through_numpy: whether it has changed a parameter in that way, which a check could not undo.
-        kinds: of the operators of item 3 that were called.
-        calls, new_calls: those of item 4, and the ones among them that the ``program`` lacks.
-        settled_sites: the places of calls that can show nothing further. Holding their code keeps its id unique.
+        written: The name of the first parameter that was written, or an empty string.
+        has_assigned: Whether a line that runs for the first time has replaced the ``.data`` of a tensor.
+        reads_gradient: Whether the forward has looked at the ``.grad`` of a parameter.
+        writes_through_numpy: Whether the forward has changed a parameter through NumPy, which a check could not undo.
+        kinds: The kinds of the called operators that rank, reorder, slide a window or count from the end.
+        calls, new_calls: All calls of torch's functions, and the calls that ``program`` lacks.
+        settled_sites: The call sites that can show nothing further. Holding their code keeps its id unique.
     """
 
     def __init__(
@@ -165,7 +165,7 @@ class OperatorObserver:
         self._log = WriteLog()
         self._undo = ExitStack()
         self._refusal: Refusal | None = None
-        # The parameters that the forward has touched, by the ids of their storages. Holding them keeps those unique.
+        # The parameters that the forward has touched, by the ids of their storages. Holding them keeps the ids unique.
         self._parameters: dict[int | None, Tensor] = {}
         self._with_numpy: list[tuple[Tensor, Tensor]] = []  # parameters that NumPy may write to, each with a copy
         self.written = ""
@@ -179,7 +179,7 @@ class OperatorObserver:
 
     @contextmanager
     def forward(self, *, has_mode: bool = False) -> Iterator[None]:
-        """Surround a call of the loss function. If it ``has_mode`` of the fast path, that does the reporting."""
+        """Observe a call of the loss function. With ``has_mode``, the fast path's function mode reports the calls."""
         needs_mode = not has_mode and allows_function_mode(self._state.modules)
         outer = getattr(_local, "observer", None)
         _local.observer = self
@@ -226,7 +226,7 @@ class OperatorObserver:
             self._save(tensor)
 
     def note_site(self, site: Any, frame: FrameType | None, func: Any, args: Any, kwargs: dict[str, Any]) -> None:
-        """Take note of item 4 for a call that ``frame`` makes. Settle its ``site`` if a repeat would add nothing."""
+        """Record which function ``frame`` calls, and where. Settle its ``site`` if a repeat would add nothing."""
         call = describe_call(func, frame)
         if call not in self.calls:
             self._note_call(call)
@@ -268,7 +268,7 @@ class OperatorObserver:
                 self._log.save(tensor)
 
     def undo(self) -> bool:
-        """Restore what was written and all that new lines have changed. Return whether a module may be among that."""
+        """Restore what was written and all that new lines have changed. Return whether a module may be affected."""
         self._log.undo()
         self._undo.close()
         return bool(self.written or self.new_calls)
@@ -291,7 +291,7 @@ class OperatorObserver:
 
     @cached_property
     def _parameter_names(self) -> dict[int | None, str]:
-        """By the ids of their storages."""
+        """The name of each parameter, by the id of its storage."""
         named = self._state.named_parameters()
         return {storage_id(parameter): name for name, parameter in named if has_own_storage(parameter)}
 
@@ -319,7 +319,7 @@ def _cuts(values: Tensor, index: Any) -> bool:
     dim = 0
     for position, entry in enumerate(entries):
         if entry is Ellipsis:
-            dim = values.dim() - (len(entries) - position)  # that of the entry, were it to stand for one
+            dim = values.dim() - (len(entries) - position)  # the last dimension that the ellipsis covers
         elif _has_bounds(entry) and 0 <= dim < values.dim() and _is_shorter(entry, values.size(dim)):
             return True
         is_mask = isinstance(entry, Tensor) and entry.dtype == torch.bool
@@ -332,7 +332,7 @@ def _entries_of(index: Any) -> tuple[Any, ...]:
 
 
 def _has_bounds(entry: Any) -> bool:
-    """Whether it is a slice whose start or stop is a number. Reading a tensor on a GPU instead would be a wait."""
+    """Whether an index is a slice with a Python number as a bound. Reading a tensor would wait for the GPU."""
     if type(entry) is not slice or (entry.start is None and entry.stop is None):
         return False
     return all(bound is None or isinstance(bound, Integral) for bound in (entry.start, entry.stop))

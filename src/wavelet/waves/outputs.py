@@ -1,4 +1,4 @@
-"""The outputs that a loss function returns beside its loss: their caches, their leaves, and when two are equal."""
+"""Flattens and compares the outputs that a loss function returns beside its loss, and drops their caches."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def needs_padding(outputs: Mapping[str, Any]) -> bool:
 
 
 def without_caches(outputs: Mapping[str, Any]) -> dict[str, Any]:
-    """Drop the caches, which training does not use and microbatches cannot put together. A nested one becomes None."""
+    """Drop the caches, which training does not use and microbatches cannot put together. Nested caches become None."""
 
     def drop_cache(leaf: Any) -> Any:
         return None if is_cache(leaf) else leaf

@@ -1,4 +1,4 @@
-"""The signature of a loss function: the operators and the modules that its forwards have called.
+"""Records which operators and modules a loss function has called, so that new code triggers an audit.
 
 Training code changes after a warm-up, on logging steps and between phases. A forward that calls something new must not
 count before it has been audited. An operator is known by its kind, its grad mode and the line that calls it, so a
@@ -30,12 +30,12 @@ _WITH_THE_SHAPES = frozenset(
         *("size", "dim", "numel", "stride", "is_contiguous", "__len__", "__bool__", "__index__", "__int__"),
     }
 )
-"""These come and go with a batch's shape, and compute nothing."""
+"""The functions whose use depends on a batch's shape, and which compute nothing."""
 _ONLY_READ = frozenset({"item", "tolist", "numpy", "cpu", "detach", "__float__", "__format__", "__repr__"})
-"""A step that begins to log its loss is not repeated for that, which would log it twice."""
+"""The functions that only read a value. Repeating a step that begins to log its loss would log it twice."""
 _IGNORED = _WITH_THE_SHAPES | _ONLY_READ
 _READ_SIZES = frozenset({Tensor.__len__, Tensor.size, Tensor.numel, Tensor.shape.__get__})  # type: ignore[attr-defined]
-"""In the user's own files these count all the same. With ``if is_warm and len(scores) > 8``, such a call is all that
+"""In the user's own files reading a size does count. With ``if is_warm and len(scores) > 8``, such a call is all that
 a microbatch shows of a branch that the whole batch would take."""
 _TORCH = Path(torch.__file__).parent
 _PASS_CALLS_ON = frozenset(
@@ -92,18 +92,18 @@ class Program:
     """All that the forwards of one kind of batch are known to call.
 
     Attributes:
-        names: of those things.
-        has_grown: whether any was added since `note_audited`.
+        names: A description of each known call and module.
+        has_grown: Whether any name was added since `note_audited`.
     """
 
     def __init__(self, names: Iterable[str] = ()) -> None:
         self.names = set(names)
         self.has_grown = False
-        self._calls: set[Call | None] = {None}  # those that have been named already, as the next
+        self._calls: set[Call | None] = {None}  # the calls that are named already, as are the modules below
         self._module_ids: set[int] = set()
 
     def knows(self, call: Call) -> bool:
-        """Whether a call is no news. Wavelet's own never are."""
+        """Whether a call is already known. Wavelet's own calls always count as known."""
         _, _, file, _ = call
         return call in self._calls or file.startswith(_OWN_FOLDERS) or _name_of_call(call) in self.names
 
@@ -129,12 +129,12 @@ class Program:
         return Refusal(Code.LOSS_CHANGED, text, Feature.PLAN, Scope.THIS_BATCH)
 
     def note_audited(self) -> None:
-        """Take all that is known so far for audited."""
+        """Mark everything that is known so far as audited."""
         self.has_grown = False
 
 
 def _name_of_call(call: Call) -> str:
-    """Without the file's folder, so that a run that resumes on another machine has the same program."""
+    """Name a call without its file's folder, so that a run that resumes on another machine has the same program."""
     name, mode, file, line = call
     return f"{name} {mode} in {Path(file).name}:{line}"
 

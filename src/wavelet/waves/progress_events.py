@@ -12,12 +12,12 @@ class Event(NamedTuple):
     """Something that happened to a batch.
 
     Args:
-        seconds: of the device's clock; while batches run, a moment of the device, which `timed` makes a number of.
-        batch: its number.
-        what: ``waits`` or ``starts`` (before and after a gate), ``forward_done``, ``left``, ``backward_done``,
+        seconds: The time on the device's clock. While batches run it is a device marker, which `timed` converts.
+        batch: The number of the batch.
+        what: One of ``waits`` or ``starts`` (before and after a gate), ``forward_done``, ``left``, ``backward_done``,
             ``updates``, ``update_done``.
-        where: the block that it waits for or starts, or the position that it reached.
-        held: the most bytes that it holds from then on; None if the plan's profile says so.
+        where: The block that the forward waits for or starts, or the position that the backward has reached.
+        held: The most bytes that the batch holds from then on; None if the plan's profile has that figure.
     """
 
     seconds: float
@@ -28,7 +28,7 @@ class Event(NamedTuple):
 
 
 def timed(events: Sequence[Event], device: Device) -> list[Event]:
-    """The same events with their seconds; a GPU is waited for."""
+    """Return the events with their times in seconds. This waits for a GPU."""
     events = list(events)  # batches that still run may add to them
     seconds = device.seconds([event.seconds for event in events])
     return [event._replace(seconds=second) for event, second in zip(events, seconds, strict=True)]
@@ -41,10 +41,10 @@ class Watcher:
     """
 
     def starts(self, block: int) -> None:
-        """The forward is about to start ``block``, from 1."""
+        """The forward is about to start ``block``, counted from 1."""
 
     def unseen(self, module: str) -> None:
-        """The forward is about to call ``module`` more often than any did that was measured."""
+        """The forward is about to call ``module`` more often than any measured forward did."""
 
     def forward_done(self) -> None:
         """The forward is done."""

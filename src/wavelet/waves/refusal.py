@@ -1,4 +1,4 @@
-"""Why a batch does without a feature. Logic and stored state use the code, and only people read the text.
+"""Describes why a batch runs without a feature. Logic and stored state use the code, and only people read the text.
 
 A refusal is returned where Wavelet decides by itself, and raised as `Refused` where it interrupts the user's loss:
 
@@ -21,7 +21,7 @@ class _Named(str, Enum):
 
 
 class Feature(_Named):
-    """What a batch can do without, at the price of time or memory. ``Feature("its name")`` makes a further one."""
+    """An optimization that a batch can do without, at a cost in time or memory. ``Feature("name")`` adds a new one."""
 
     SPLIT = "microbatches"
     TRIM = "trimming"
@@ -147,10 +147,10 @@ class Refusal(NamedTuple):
     """The decision to do without a feature.
 
     Args:
-        code: its cause.
-        text: a clause that can follow "because".
-        feature: what is given up. Code that serves several features leaves the default, and its caller uses `of`.
-        scope: for how long.
+        code: The cause of the refusal.
+        text: The cause in words, as a clause that can follow "because".
+        feature: The feature to give up. Code that serves several leaves the default, and its caller uses `of`.
+        scope: How long the refusal holds.
     """
 
     code: Code
@@ -172,12 +172,12 @@ class Refusal(NamedTuple):
         return f"{self.feature} is off because {self.text}"
 
     def repeats(self, other: Refusal | None) -> bool:
-        """Whether it says the same as another, so that a message need not say it twice."""
+        """Whether ``other`` has the same code and text, so that a message need not say it twice."""
         return other is not None and (self.code, self.text) == (other.code, other.text)
 
 
 class NeedForOneCall(NamedTuple):
-    """Why the loss gets the plain loop's one call for each batch, and a sentence that says how to avoid that."""
+    """Why the loss must be called exactly once per batch, and a sentence that tells the user how to change that."""
 
     cause: str
     remedy: str
@@ -214,7 +214,7 @@ def refusal_for(error: Exception, suspect: str, where: str = "", scope: Scope = 
 
 
 def refused_feature(error: BaseException) -> Feature | None:
-    """Return the feature that ``error`` refuses, or None if it is no refusal."""
+    """Return the feature that ``error`` refuses, or None if it is not a refusal."""
     return error.refusal.feature if isinstance(error, Refused) else None
 
 

@@ -86,11 +86,11 @@ class _CapturedTensor(NamedTuple):
 
 
 class Snapshot:
-    """Some modules as they are now.
+    """The state of some modules at the time of construction.
 
     Args:
-        modules: with their paths, as ``named_modules`` gives them, or their current contents.
-        tensors: False leaves out items 2 and 3 above, for a caller that looks only at attributes.
+        modules: Pairs of path and module, as from ``named_modules``, or the modules' current contents.
+        tensors: False captures no state of tensors, for a caller that looks only at attributes.
     """
 
     def __init__(self, modules: Iterable[tuple[str, nn.Module]] | ModuleContents, *, tensors: bool = True) -> None:
@@ -126,7 +126,7 @@ class Snapshot:
         """Yield what has changed.
 
         Args:
-            by_value: also look at the parameters, and compare the values of the tensors that were copied.
+            by_value: Whether to look at the parameters too, and compare the values of the tensors that were copied.
             waits: False leaves the values on a GPU to `changes_on_gpu`.
         """
         yield from _changed(self._tensors if by_value else self._copied, by_value=by_value, waits=waits)
@@ -146,7 +146,7 @@ class Snapshot:
                 yield Change(captured.name, captured.is_buffer, new=captured.tensor), differs
 
     def small_attributes(self) -> Iterator[Tensor]:
-        """Yield the tensors in plain attributes of which it has a copy."""
+        """Yield the tensors in plain attributes whose values were copied."""
         return (captured.tensor for captured in self._copied if captured.is_small_attribute)
 
     def restore(self) -> None:
@@ -157,10 +157,10 @@ class Snapshot:
 
     @contextmanager
     def rewound(self, *, unfreezes: bool) -> Iterator[None]:
-        """Surround a recomputation, which finds the modules as they were and whose own writes go to copies.
+        """Show a recomputation the modules as they were at the snapshot. Its own writes go to copies.
 
         Args:
-            unfreezes: whether parameters that were frozen since the snapshot are trained again. A recomputation that
+            unfreezes: Whether parameters that were frozen since the snapshot are trained again. A recomputation that
                 adds to ``.grad`` by itself must leave them frozen, as autograd would.
         """
         with ExitStack() as stack:
@@ -200,7 +200,7 @@ class Snapshot:
         }
 
     def contents(self) -> dict[Slot, Any]:
-        """Return the captured attributes, with an entry for each item of a container and the number of each hook table.
+        """Return the captured attributes, with an entry for each item of a container and the size of each hook table.
 
         Two snapshots of equal modules then have equal contents, although their containers and hooks are other objects.
         """
@@ -260,7 +260,7 @@ class Snapshot:
         return empty
 
     def _earlier_tensor(self, tensor: Tensor | None) -> Tensor | None:
-        """Return a new tensor with the captured values. One with a gradient must stay in its graph."""
+        """Return a new tensor with the captured values. A tensor that requires a gradient stays as it is."""
         if tensor is None or tensor.requires_grad:
             return tensor
         return cloned(self._copies.get(id(tensor), tensor))
@@ -313,7 +313,7 @@ def _is_small(tensor: Tensor) -> bool:
 
 
 def _as_bytes(tensor: Tensor) -> Tensor:
-    """Bytes are equal for equal NaNs too."""
+    """View a tensor as bytes, so that equal NaNs compare equal."""
     return tensor.contiguous().view(-1).view(torch.uint8)
 
 
@@ -336,7 +336,7 @@ class WriteLog:
         self._resized: set[int] = set()  # the ids of storages
 
     def watching(self) -> AbstractContextManager[None]:
-        """Surround the code that writes."""
+        """Return a context for the code that writes, in which resized storages are noticed."""
         return noticing_resizes(self._resized.add)
 
     def save(self, tensor: Tensor) -> None:

@@ -1,4 +1,4 @@
-"""The one way in which verdicts and records are saved with the engine.
+"""Converts verdicts and other records to and from the plain values in the engine's state dict.
 
 A dataclass derives from `StoredRecord`, and gives each saved field a `Key`. So renaming a field keeps the format:
 
@@ -33,7 +33,7 @@ REFUSAL = Conversion(refusal_to_state, refusal_from_state)
 
 
 class Key(NamedTuple):
-    """Under which name and in which form a field is saved. One that earlier releases have lacked ``is_optional``."""
+    """The name and the form in which a field is saved. Set ``is_optional`` if earlier releases did not save it."""
 
     name: str
     conversion: Conversion = PLAIN

@@ -27,15 +27,15 @@ class Turns:
     """The state that the caller's thread and the waves' threads wait on, including the first failure of any of them.
 
     Args:
-        timeout: seconds without progress after which `wait` raises.
+        timeout: The seconds without progress after which `wait` raises.
     """
 
     def __init__(self, timeout: float) -> None:
-        self.timeout = min(float(timeout), threading.TIMEOUT_MAX / 2)  # more is no limit, and an error in the lock
+        self.timeout = min(float(timeout), threading.TIMEOUT_MAX / 2)  # the lock rejects a longer timeout
         self.failure: BaseException | None = None
         self.doing: Callable[[], str] = str  # says in words what the waves do
         self._stopped_from = math.inf
-        self._lock = threading.RLock()  # taken as itself: Ctrl-C can come inside of a condition's `with`, and keep it
+        self._lock = threading.RLock()  # used directly: Ctrl-C inside a condition's `with` could leave it held
         self._changed = threading.Condition(self._lock)  # where waves wait
         self._callers = threading.Condition(self._lock)  # where the caller waits: a position reached wakes no wave
         self._moved = time.monotonic()
@@ -55,7 +55,7 @@ class Turns:
             self._callers.notify_all()
 
     def fail(self, error: BaseException, number: int = -1) -> None:
-        """Batch ``number`` and those after it are lost to ``error``; the ones before it still finish."""
+        """Record that ``error`` ends batch ``number`` and all later batches. Earlier batches still finish."""
         self._free_lock()
         with self._lock:
             if number < self._stopped_from:
@@ -81,13 +81,13 @@ class Turns:
         """Wait until ``ready()`` or until something has failed.
 
         Args:
-            ready: the condition to wait for.
-            describe: returns a description of that condition for the error message.
-            casting: whether the caller is inside an autocast, which matters only to a subclass that lets waves
+            ready: The condition to wait for.
+            describe: Returns a description of the condition for the error message.
+            casting: Whether the caller is inside an autocast, which matters only to a subclass that lets waves
                 recompute activations during the wait.
 
         Raises:
-            NoProgressError: no thread has made progress for ``timeout`` seconds.
+            NoProgressError: No thread has made progress for ``timeout`` seconds.
         """
         with self._lock:
             self._wait_while_moving(lambda: ready() or self.failure is not None, describe)

@@ -1,7 +1,8 @@
-"""Noticing a write that autograd does not count, to an activation that a kernel's backward will not read as it is.
+"""Detects writes that bypass autograd's version counter, and would make a kernel's backward differ from torch's.
 
 For example, after ``y = relu(bn(x))`` and ``y.data.sub_(1)``, torch's backward reads the new values of ``y``, whereas
-ours has kept one bit for each of the old ones. A counted write needs no such care, since it makes torch's raise.
+ours has kept one bit for each of the old ones. A counted write needs no such care, since it makes torch's backward
+raise.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ UNCOUNTED_ACCESS = frozenset(
         *(Tensor.numpy, Tensor.__array__, Tensor.__dlpack__, Tensor.data_ptr, Tensor.untyped_storage, Tensor.storage),
     }
 )
-"""The ways to a tensor's memory that bypass its counter of writes."""
+"""The ways to a tensor's memory that bypass its version counter."""
 
 
 class _Watched(NamedTuple):
@@ -35,7 +36,7 @@ class _Watched(NamedTuple):
 
 
 class UncountedWrites:
-    """Lets a forward read such activations for the price of a copy, and finds out whether it has changed any."""
+    """Copies an activation that a kernel relies on when the forward gets at its memory, and compares it afterwards."""
 
     def __init__(self) -> None:
         self._dependents: WeakKeyDictionary[UntypedStorage, Feature] = WeakKeyDictionary()
@@ -44,7 +45,7 @@ class UncountedWrites:
         self._spoiled: Feature | None = None
 
     def rely_on(self, kernel: Feature, *tensors: Tensor) -> None:
-        """Note that a kernel's backward is the plain loop's only if these keep their values."""
+        """Note that a kernel's backward is the plain loop's only if these tensors keep their values."""
         for tensor in tensors:
             storage = tensor.untyped_storage()
             self._dependents[storage] = kernel

@@ -17,12 +17,12 @@ class Held(NamedTuple):
 
 @dataclass(frozen=True)
 class UpdateSettings:
-    """What all rules share.
+    """The settings that all update rules share.
 
     Args:
-        accumulate: batches for one update.
-        clip_grad_norm: largest norm of the gradient that the optimizer uses; infinite to know it alone.
-        resync: updates of its own after which a wave averages with its predecessor; None for never.
+        accumulate: The number of batches in one update.
+        clip_grad_norm: The norm to which the gradient is clipped. Infinity computes the norm without clipping.
+        resync: The number of its own updates after which a wave averages with its predecessor; None for never.
     """
 
     accumulate: int = 1
@@ -30,7 +30,7 @@ class UpdateSettings:
     resync: int | None = None
 
     def among(self, waves: int) -> UpdateSettings:
-        """Those for this number of waves: one has no predecessor."""
+        """Return the settings for this number of waves. A single wave has no predecessor to resync with."""
         return self if waves > 1 else replace(self, resync=None)
 
 
@@ -38,10 +38,10 @@ class Rule(NamedTuple):
     """The properties of an update rule.
 
     Args:
-        name: the value of ``update=``.
-        holds: what it stores, given the number of waves and the number of accumulated batches.
-        whole_rounds: whether an update uses the weighted gradients of all waves, rather than those of one wave.
-        shares_weights: whether all waves read the same weights, and so wait for each update.
+        name: The value of ``update=``.
+        holds: Returns the copies that the rule stores, given the number of waves and the number of accumulated batches.
+        whole_rounds: Whether an update uses the weighted gradients of all waves, and not of one wave alone.
+        shares_weights: Whether all waves read the same weights, and so wait for each update.
     """
 
     name: str
@@ -69,10 +69,10 @@ RULES = {
 
 
 def rule_named(name: object) -> Rule:
-    """The rule that a user means.
+    """Return the rule for a value of ``update=``.
 
     Raises:
-        ValueError: there is none of this name.
+        ValueError: No rule has this name.
     """
     if not isinstance(name, str) or name not in RULES:
         raise ValueError(f"update={name!r} is not known: use one of {', '.join(map(repr, RULES))}.")

@@ -1,4 +1,4 @@
-"""Weight gradients that are computed apart from autograd, from what a node of the graph has saved.
+"""Computes weight gradients outside autograd, from what a node of the graph has saved.
 
 Autograd makes a temporary as large as the weight for each microbatch and then adds it. Here a matrix product adds
 straight into ``.grad``, an embedding adds only its rows, and either wave can do the work. The model is not patched.
@@ -25,15 +25,16 @@ from wavelet.waves.graph import Graph
 
 _CONTINUES = "wavelet: continues a product"
 _MIN_SIZE_IF_ALONE = 2**16
-"""With nothing to order or to share, only a temporary is saved. A smaller one takes less time than our Python code."""
+"""The smallest weight that a lone backward takes from autograd. It saves only a temporary, and a smaller temporary
+takes less time than our Python code."""
 
 
 class WeightGradient(ABC):
     """The gradients of the parameters that one node uses.
 
     Args:
-        node: of the autograd graph.
-        leaves: the accumulating nodes of the weight and, if it is trained, of the bias.
+        node: The layer's autograd node.
+        leaves: The ``AccumulateGrad`` nodes of the weight and, if it is trained, of the bias.
     """
 
     def __init__(self, node: Any, leaves: list[Any]) -> None:
@@ -45,7 +46,7 @@ class WeightGradient(ABC):
         """Take what the node saved, before it is released, and return the work that adds to ``.grad``."""
 
     def flops(self) -> int:
-        """The number of floating-point operations in that work."""
+        """The number of floating-point operations needed to compute the gradient."""
         return 0
 
 
@@ -109,8 +110,8 @@ class Convolution(WeightGradient):
         weight, *biases = self.parameters
         shape, wanted = biases[0].shape if biases else None, (False, True, bool(biases))
         _, *found = torch.ops.aten.convolution_backward(gradient, inputs, weight, shape, *settings, wanted)
-        for parameter, each in zip(self.parameters, found, strict=False):
-            _accumulate(parameter, each)
+        for parameter, parameter_gradient in zip(self.parameters, found, strict=False):
+            _accumulate(parameter, parameter_gradient)
 
 
 class Lookup(WeightGradient):
@@ -130,7 +131,7 @@ class Lookup(WeightGradient):
 
 
 def find_weight_gradients(graph: Graph, microbatches: int = 1, *, is_alone: bool = False) -> list[WeightGradient]:
-    """Find those that can be taken from autograd, which must then have no other use for their parameters.
+    """Find the weight gradients that can be computed outside autograd, which must have no other use of their weights.
 
     A weight that has several products for each of the graph's ``microbatches`` stays with autograd: the next backward
     would have to wait for the last of them. So do small weights and convolutions, if the backward ``is_alone`` in its
@@ -142,27 +143,27 @@ def find_weight_gradients(graph: Graph, microbatches: int = 1, *, is_alone: bool
     if graph.python_function:  # it may run a backward of its own, and needs autograd to accumulate everything
         return []
     found = [
-        each
+        candidate
         for node in graph.nodes
         if (reader := _READERS.get(type(node).__name__))
-        and (each := reader(node, graph))
-        and each.parameters[0].numel() >= min_size
-        and not (is_alone and isinstance(each, Convolution))
-        and all(map(_is_plain, each.parameters))
+        and (candidate := reader(node, graph))
+        and candidate.parameters[0].numel() >= min_size
+        and not (is_alone and isinstance(candidate, Convolution))
+        and all(map(_is_plain, candidate.parameters))
         and not has_hooks(node)
     ]
     while True:
-        uses = Counter(leaf for each in found for leaf in each.leaves)
+        uses = Counter(leaf for candidate in found for leaf in candidate.leaves)
         dense = Counter(
             leaf
-            for each in found
-            if not isinstance(each, Lookup) and _CONTINUES not in each.node.metadata
-            for leaf in each.leaves
+            for candidate in found
+            if not isinstance(candidate, Lookup) and _CONTINUES not in candidate.node.metadata
+            for leaf in candidate.leaves
         )
         kept = [
-            each
-            for each in found
-            if all(uses[leaf] == graph.uses[leaf] and dense[leaf] <= microbatches for leaf in each.leaves)
+            candidate
+            for candidate in found
+            if all(uses[leaf] == graph.uses[leaf] and dense[leaf] <= microbatches for leaf in candidate.leaves)
         ]
         if len(kept) == len(found):
             return kept
@@ -170,7 +171,7 @@ def find_weight_gradients(graph: Graph, microbatches: int = 1, *, is_alone: bool
 
 
 def continues_product(result: Tensor) -> None:
-    """Say that this is a further chunk of the product just before it, so that the two count as one use of a weight."""
+    """Mark ``result`` as a further chunk of the previous product, so that the two count as one use of a weight."""
     node: Any = result.grad_fn
     if type(node).__name__ == "IndexSelectBackward0":  # a short chunk is taken from a product with repeated rows
         node = node.next_functions[0][0]
