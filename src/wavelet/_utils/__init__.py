@@ -1,1 +1,1 @@
-"""What every package uses: wrappers of private torch APIs, text for people, and the versions of stored formats."""
+"""Helpers for all packages: wrappers of private torch APIs, text formatting, and the versions of stored formats."""

@@ -1,4 +1,4 @@
-"""Replacing an object's attributes for a while."""
+"""Temporarily replaces an object's attributes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Telling from its traceback whether an exception comes from Wavelet's own code or from the user's.
+"""Decides from a traceback whether an exception comes from Wavelet's own code or from the user's.
 
 The innermost frame decides, with three exceptions:
 
@@ -24,11 +24,11 @@ _Result = TypeVar("_Result")
 _LIBRARIES = frozenset({"torch", "numpy", *sys.stdlib_module_names})
 _INTERCEPTORS = ("__torch_function__", "__torch_dispatch__")
 _LIKE_USER_CODE = ("wavelet.jobs.", "wavelet.tools.")
-"""The built-in models and losses, which the engine knows no better than anyone's."""
+"""The packages with the built-in models and losses, which the engine treats like any user's code."""
 
 
 def delegate(function: Callable[..., _Result], /, *args: Any, **kwargs: Any) -> _Result:
-    """Call the user's code, or an operator or a backward that it has asked for. What that raises is not our fault."""
+    """Call the user's code, or an operator or backward on its behalf, so that errors are not blamed on Wavelet."""
     return function(*args, **kwargs)
 
 

@@ -20,7 +20,7 @@ def check_fabric(model: nn.Module, *, on_replicas: bool) -> None:
     """Refuse a model for which the engine's backward cannot stand in for ``fabric.backward``.
 
     Raises:
-        ValueError: naming the strategy or the precision.
+        ValueError: Fabric's strategy or precision is not supported.
     """
     for module in model.modules():
         if not _is_fabrics(type(module), "_FabricModule"):

@@ -12,7 +12,7 @@ def export_lazily(package: str, /, **homes: str) -> None:
     """Give `package` its submodules, and the names in `homes`, as attributes that are imported on their first use.
 
     Args:
-        homes: for each name, ``module:name`` with the module's path inside the package.
+        homes: The location of each exported name, as ``module:name`` with the module's path inside the package.
     """
     namespace = vars(sys.modules[package])
     look_further = namespace.get("__getattr__")

@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 
 
 class Phase(enum.Enum):
-    """The values are what the command line and its JSON call them."""
+    """A slow phase outside training. The values are the names that the command line and its JSON output use."""
 
     READING = "reading"
     IMPORTING = "importing"
@@ -36,7 +36,7 @@ def in_phase(phase: Phase) -> Iterator[None]:
 
 @contextmanager
 def listening(listener: Listener) -> Iterator[None]:
-    """Inside, each phase runs within the context that `listener` gives for it."""
+    """While this context is active, run each phase inside the context manager ``listener(phase)``."""
     _listeners.append(listener)
     try:
         yield

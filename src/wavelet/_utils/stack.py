@@ -1,8 +1,8 @@
-"""Calling code that goes in and out of functions many thousands of times.
+"""Avoids a slowdown of CPython in code that enters and leaves functions many thousands of times.
 
 From 3.11 on, CPython keeps its frames in chunks of 16 KiB, and frees a chunk as soon as its first frame returns. If the
-layers of a model happen to run at the end of one, each operator maps and unmaps memory. That has cost up to a quarter
-of a step's host time, depending on nothing but the depth of the caller.
+layers of a model happen to run at the end of a chunk, each operator maps and unmaps memory. That has cost up to a
+quarter of a step's host time, depending on nothing but the depth of the caller.
 """
 
 from __future__ import annotations

@@ -21,7 +21,10 @@ SHOWS_SAVED_HOOKS = hasattr(torch._C._autograd.SavedTensor, "unpack_hook")  # no
 
 
 class ActivationDropped(RuntimeError):
-    """A saved tensor was asked for after a forward that has kept none. Reading a checkpointed one asks for others."""
+    """Raised on reading a saved tensor after a forward that kept none.
+
+    Reading a checkpointed tensor can raise this too, since its recomputation reads other saved tensors.
+    """
 
 
 class SelfContainedFunction(torch.autograd.Function):
@@ -29,7 +32,7 @@ class SelfContainedFunction(torch.autograd.Function):
 
 
 def runs_unknown_code(kind: type) -> bool:
-    """Return whether a type of node is that of a custom function whose backward may do anything."""
+    """Return whether a node type belongs to a custom autograd function whose backward may run arbitrary code."""
     function = getattr(kind, "_forward_cls", torch.autograd.Function)
     return issubclass(kind, BackwardCFunction) and not issubclass(function, SelfContainedFunction)
 
@@ -64,18 +67,18 @@ def saved_tensors(node: Any) -> list[Tensor]:
         found += value if isinstance(value, tuple) else (value,)
     if names and isinstance(node, BackwardCFunction) and not runs_unknown_code(type(node)):
         found += node.saved_tensors
-    return [each for each in found if isinstance(each, Tensor)]
+    return [value for value in found if isinstance(value, Tensor)]
 
 
 def running_statistics(node: Any) -> list[Tensor]:
-    """Return those that a node of BatchNorm, or of its derivative, has saved."""
+    """Return the running mean and variance that a node of BatchNorm, or of its derivative, has saved."""
     if "BatchNorm" not in type(node).__name__ or not hasattr(node, "_saved_running_mean"):
         return []
     return [tensor for tensor in (node._saved_running_mean, node._saved_running_var) if tensor is not None]
 
 
 def reads_running_statistics(node: Any) -> bool:
-    """Return whether the backward of such a node reads them, which it does unless the layer was in training mode."""
+    """Return whether a BatchNorm node's backward reads the running statistics, as it does outside training mode."""
     for flag in ("_saved_training", "_saved_train", "_saved_update"):
         if hasattr(node, flag):
             return not getattr(node, flag)
@@ -100,7 +103,7 @@ def is_recomputed(node: Any, name: str) -> bool:
 
 
 def not_a_users_hook(pack: _Hook) -> _Hook:
-    """Decorate a pack hook of ours. From torch 2.16 on, selective checkpointing raises under any other."""
+    """Mark a pack hook as internal. From torch 2.16 on, selective checkpointing raises under an unmarked hook."""
     vars(pack).update(_checkpoint_internal=True, _user_hooks=None)
     return pack
 
@@ -121,8 +124,8 @@ def has_gradient_hooks(tensor: Tensor) -> bool:
 
 
 def gradient_hook_tables(tensor: Tensor) -> list[dict[int, Any]]:
-    """Return the dicts that hold those hooks."""
-    return [each for each in (tensor._backward_hooks, tensor._post_accumulate_grad_hooks) if each]
+    """Return the non-empty dicts that hold the tensor's gradient hooks and post-accumulate hooks."""
+    return [table for table in (tensor._backward_hooks, tensor._post_accumulate_grad_hooks) if table]
 
 
 def next_hook_number() -> int:
@@ -131,7 +134,7 @@ def next_hook_number() -> int:
 
 
 def remove_users_hooks(tensors: Iterable[Tensor], first_number: int) -> None:
-    """Remove the gradient hooks that were registered from that number on, other than torch's and Wavelet's."""
+    """Remove the gradient hooks whose keys are ``first_number`` or higher, except torch's and Wavelet's."""
     for hooks in (table for tensor in tensors for table in gradient_hook_tables(tensor)):
         for number, hook in list(hooks.items()):
             owner = getattr(getattr(hook, "func", hook), "__module__", None) or ""
@@ -142,12 +145,12 @@ def remove_users_hooks(tensors: Iterable[Tensor], first_number: int) -> None:
 def has_hooks(node: Any) -> bool:
     """Whether a node saved a tensor through hooks, as activation checkpointing and offloading do.
 
-    Where torch does not show it, every saved tensor counts as hooked.
+    In versions of torch that do not expose these hooks, every saved tensor counts as hooked.
     """
     for name in _saved_names(type(node)):  # type: ignore[arg-type]
         saved = getattr(node, name)
-        for each in saved if isinstance(saved, tuple) else (saved,):
-            if each is not None and (not SHOWS_SAVED_HOOKS or each.unpack_hook is not None):
+        for tensor in saved if isinstance(saved, tuple) else (saved,):
+            if tensor is not None and (not SHOWS_SAVED_HOOKS or tensor.unpack_hook is not None):
                 return True
     return False
 

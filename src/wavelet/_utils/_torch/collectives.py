@@ -1,6 +1,7 @@
-"""Keeping the collectives of the user's code from the other ranks, which may be doing something else.
+"""Intercepts the collectives that the user's code calls, since the other ranks may not be making the same calls.
 
-A trial gets answers from its own rank. An attempt that may be repeated is stopped before it has sent anything.
+In a trial run, `LocalCollectives` fakes their results from this rank's values. With `noticing_collectives`, an attempt
+at a batch that may be repeated is stopped before it has sent anything.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ _COMMUNICATING_METHODS = (
     *("allreduce", "allgather", "all_gather", "alltoall", "all_to_all", "broadcast", "gather", "reduce", "scatter"),
     *("barrier", "monitored_barrier", "send", "recv"),
 )
-"""How the names of those of a process group begin, apart from an underscore."""
+"""The name prefixes of the ``ProcessGroup`` methods that communicate, without any leading underscore."""
 
 
 def has_other_ranks() -> bool:
@@ -59,7 +60,7 @@ class LocalCollectives(TorchDispatchMode):
     and so leave no gradient to the layers below it.
 
     Attributes:
-        count: how many were called.
+        count: The number of collectives that were called.
     """
 
     supports_higher_order_operators = True
@@ -83,15 +84,15 @@ class LocalCollectives(TorchDispatchMode):
 
 def _in_place(func: Any, args: Any, *, varies: bool) -> Any:
     schema = schema_of(func)
-    given = {each.name: tree_leaves(value) for each, value in zip(schema.arguments, args, strict=False)}
+    given = {argument.name: tree_leaves(value) for argument, value in zip(schema.arguments, args, strict=False)}
     inputs, outputs = (
         [each for name, values in given.items() if name.startswith(kind) for each in values if isinstance(each, Tensor)]
         for kind in ("input", "output")
     )
-    for each in given["tensors"] if func.__name__.startswith("recv") else outputs:
-        _fill(each, inputs[0] if inputs else each.new_zeros(1))
-        if varies and inputs and inputs[0].numel() and each.is_floating_point():
-            for copy in each.detach().view(-1).split(inputs[0].numel())[1::2]:
+    for target in given["tensors"] if func.__name__.startswith("recv") else outputs:
+        _fill(target, inputs[0] if inputs else target.new_zeros(1))
+        if varies and inputs and inputs[0].numel() and target.is_floating_point():
+            for copy in target.detach().view(-1).split(inputs[0].numel())[1::2]:
                 copy.div_(2)
     if inputs and outputs and inputs[0].is_cpu:  # gloo takes a temporary of the larger side's size
         max(inputs[0], outputs[0], key=Tensor.numel).clone()
@@ -105,9 +106,9 @@ def _functional(func: Any, args: Any) -> Any:
     if schema_of(func).is_mutable:
         return args[0]
     own = tree_leaves(args[0])
-    shapes = func([each.to("meta") for each in own] if isinstance(args[0], list) else args[0].to("meta"), *args[1:])
-    found = [_fill(each.new_empty(like.shape), each) for each, like in zip(own, tree_leaves(shapes), strict=True)]
-    return found if isinstance(shapes, list) else found[0]
+    shapes = func([local.to("meta") for local in own] if isinstance(args[0], list) else args[0].to("meta"), *args[1:])
+    results = [_fill(local.new_empty(like.shape), local) for local, like in zip(own, tree_leaves(shapes), strict=True)]
+    return results if isinstance(shapes, list) else results[0]
 
 
 def _fill(target: Tensor, source: Tensor) -> Tensor:

@@ -17,7 +17,7 @@ _local = threading.local()
 
 
 def eager() -> AbstractContextManager[None]:
-    """Run compiled code as it was written. Torch's switch for that holds for all threads."""
+    """Return a context in which compiled code runs eagerly. Torch's switch for this affects all threads."""
     return _EAGER.applied()
 
 
@@ -47,7 +47,7 @@ def _force_eager(stack: ExitStack) -> None:
 
 
 def _noticed(callback_from_stance: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """Each call of a compiled function asks for its callback. ``torch.compiler.disable`` asks too, with None."""
+    """Wrap the lookup that each call of a compiled function makes. ``torch.compiler.disable`` makes it with None."""
 
     def call(callback: Any) -> Any:
         notice = getattr(_local, "notice", None)
@@ -79,7 +79,7 @@ def is_compiled(model: nn.Module) -> bool:
 
 
 def is_itself_compiled(module: nn.Module) -> bool:
-    """The same without its parts."""
+    """Whether the module itself was compiled, regardless of its submodules."""
     if module._compiled_call_impl is not None or isinstance(module, torch._dynamo.OptimizedModule):
         return True
     forward = module.forward
@@ -87,10 +87,10 @@ def is_itself_compiled(module: nn.Module) -> bool:
 
 
 def refuse_graphs(model: nn.Module) -> None:
-    """Refuse CUDA graphs made by the compiler, which belong to one thread: a wave's backward runs in another.
+    """Reject CUDA graphs made by the compiler. They belong to one thread, and a wave's backward runs on another.
 
     Raises:
-        ValueError: with what to do instead.
+        ValueError: A module was compiled with CUDA graphs.
     """
     if "torch._dynamo" not in sys.modules:
         return
@@ -106,16 +106,16 @@ def refuse_graphs(model: nn.Module) -> None:
 
 
 def _contexts(function: Any) -> list[Any]:
-    """The compiler's settings behind a function that it has wrapped."""
+    """Return the Dynamo contexts in a compiled function's closure, which hold the compiler's settings."""
     cells = [cell.cell_contents for cell in getattr(function, "__closure__", None) or ()]
     return [part for part in cells if isinstance(part, torch._dynamo.eval_frame._TorchDynamoContext)]
 
 
 def compile_as(model: nn.Module, fresh: nn.Module) -> None:
-    """Compile in place the parts of ``fresh`` whose originals in ``model`` were: copying has dropped that.
+    """Repeat the ``.compile()`` calls of ``model`` and its submodules on its copy ``fresh``, which has lost them.
 
     Raises:
-        ValueError: this version of torch does not show how a part was compiled.
+        ValueError: This version of torch does not show how a submodule was compiled.
     """
     for (name, old), new in zip(model.named_modules(), fresh.modules(), strict=True):
         call = old._compiled_call_impl

@@ -18,7 +18,7 @@ def default_store() -> Any:
 
 
 def default_timeout() -> timedelta | None:
-    """Return how long a collective of the default process group may take, if its backends tell."""
+    """Return the timeout of the default process group's collectives, or None if no backend exposes it."""
     world: Any = dist.group.WORLD
     options = (getattr(world._get_backend(device), "options", None) for device in world._device_types)
     return max((each._timeout for each in options if hasattr(each, "_timeout")), default=None)  # type: ignore[union-attr]
@@ -101,8 +101,8 @@ def pin_shards(module: Any) -> None:
     Older versions of torch move padded shards at the first forward and at every ``state_dict()``.
     """
     parameters = module._get_fsdp_state()._fsdp_param_group if torch.__version__ < "2.11" else None
-    for each in () if parameters is None else parameters.fsdp_params:
-        each.reset_sharded_param = functools.partial(_reset_if_replaced, each)
+    for shard in () if parameters is None else parameters.fsdp_params:
+        shard.reset_sharded_param = functools.partial(_reset_if_replaced, shard)
 
 
 def _reset_if_replaced(shard: Any) -> None:

@@ -1,4 +1,4 @@
-"""Noticing which of the global random generators other threads draw from, as a thread that prefetches batches does.
+"""Detects which global random generators other threads draw from, such as a thread that prefetches batches.
 
 Rewinding such a generator would make that thread draw the same numbers twice. A generator's state does not show who
 has drawn, so the patch notes which thread looks up a function such as ``numpy.random.rand``. It hands out the original
@@ -29,7 +29,7 @@ from wavelet._utils._torch.patches import NoticingPatch
 
 
 class GlobalGenerator(enum.Enum):
-    """The generators that all threads of a process share. Torch's stands for the default ones of all devices."""
+    """The generators that all threads share. ``TORCH`` stands for the default generators of all devices."""
 
     PYTHON = "Python's"
     NUMPY = "NumPy's"
@@ -71,7 +71,7 @@ def noticing_other_threads() -> Iterator[None]:
 
 
 def used_by_other_threads() -> set[GlobalGenerator]:
-    """Return the generators from which other threads have drawn since the outermost such context began."""
+    """Return the generators that other threads have drawn from since the outermost `noticing_other_threads` began."""
     return _used_by_others.copy() if _PATCH.is_installed else set()
 
 
@@ -127,8 +127,9 @@ def _call_on_other_thread(function: Callable[..., Any], /, *args: Any, **kwargs:
 def between_draws() -> AbstractContextManager[Any]:
     """Return a lock to hold while reading or writing torch's random state.
 
-    Torch waits for its generator's mutex there while it holds the GIL. Another thread's ``bernoulli`` can hold that
-    mutex while it waits for the GIL, which would deadlock. Waiting for this lock instead releases the GIL.
+    While it accesses that state, torch waits for its generator's mutex and holds the GIL. Another thread's
+    ``bernoulli`` can hold that mutex while it waits for the GIL, which would deadlock. Waiting for this lock instead
+    releases the GIL.
     """
     return _lock_of_process(os.getpid())
 
@@ -154,7 +155,7 @@ class _ModuleFunction:
 
 
 class _InheritedMethod:
-    """A descriptor for a method that a class inherits from its native base. It notices all instances, or only one."""
+    """A descriptor that notes lookups of a method inherited from a native base, on all instances or on ``only``."""
 
     def __init__(self, generator: GlobalGenerator, method: Any, only: object) -> None:
         self._generator = generator
@@ -189,7 +190,7 @@ def _notice_methods(
     stack: ExitStack, generator: GlobalGenerator, owner: type, names: Iterable[str], only: object = None
 ) -> None:
     for name in names:
-        if name not in vars(owner):  # or another library has replaced it
+        if name not in vars(owner):  # otherwise another library has replaced the method
             setattr(owner, name, _InheritedMethod(generator, getattr(owner, name), only))
             stack.callback(delattr, owner, name)
 

@@ -1,4 +1,4 @@
-"""What a ``TorchFunctionMode`` is not told of: activation checkpointing and custom autograd functions."""
+"""Intercepts what a ``TorchFunctionMode`` does not see: activation checkpointing and custom autograd functions."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ saved_tensor_hooks: Callable[[], Any] = partial(torch._C._autograd._top_saved_te
 
 _GENERATOR = "_checkpoint_without_reentrant_generator"
 _NEWER_GENERATOR = "_checkpoint_without_reentrant_generator_impl"
-"""From torch 2.14 on, ``checkpoint`` calls this one, which takes the block's arguments as a tuple and a dict."""
+"""The generator that ``checkpoint`` calls from torch 2.14 on. It takes the block's arguments as a tuple and a dict."""
 _NATIVE_APPLY = vars(torch._C._FunctionBase)["apply"]
 _local = threading.local()
 
 
 class Listener(Protocol):
-    """Runs the calls that it intercepts."""
+    """Receives the intercepted calls, and is responsible for running them."""
 
     def checkpoint(self, start: Callable[..., Any], function: Any, args: Any, kwargs: Any) -> Iterator[None]:
         """Yield once, for the block's forward. ``start`` makes torch's context for it from the other arguments."""
@@ -40,7 +40,7 @@ class Listener(Protocol):
 
 @contextmanager
 def intercepting(mode: Any) -> Iterator[None]:
-    """Enter a mode that is also a `Listener`, on this thread. Torch is as it was once no thread is inside."""
+    """Enter a function mode that is also a `Listener`, on this thread. The last thread to leave restores torch."""
     outer, _local.listener = getattr(_local, "listener", None), mode
     is_entered = mode in torch.overrides._get_current_function_mode_stack()
     try:
@@ -57,10 +57,10 @@ def current_mode() -> Any:
 
 @contextmanager
 def not_intercepting() -> Iterator[None]:
-    """Leave that mode for a while. Other modes stay."""
+    """Temporarily leave the mode that `intercepting` has entered. Other modes stay active."""
     mode, stack = current_mode(), torch.overrides._get_current_function_mode_stack()
     _local.listener = None
-    _set_modes([each for each in stack if each is not mode])
+    _set_modes([other for other in stack if other is not mode])
     try:
         yield
     finally:
@@ -80,8 +80,8 @@ def apply_own(function: type[Function], *args: Any) -> torch.Tensor:
 def _set_modes(modes: list[Any]) -> None:
     while torch._C._len_torch_function_stack():
         torch._C._pop_torch_function_stack()
-    for each in modes:
-        torch._C._push_on_torch_function_stack(each)
+    for mode in modes:
+        torch._C._push_on_torch_function_stack(mode)
 
 
 def is_in_checkpoint() -> bool:

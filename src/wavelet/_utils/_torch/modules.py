@@ -19,7 +19,7 @@ Loss = nn.modules.loss._Loss
 member_tables = operator.attrgetter("_modules", "_parameters", "_buffers")
 """Returns the dicts that hold a module's children, parameters and buffers."""
 _HOOK_KEY = -1
-"""Registering a hook would give it a new key each time, under which compiled code would be compiled again."""
+"""A fixed key for the global hook. Registering it would give a new key each time, and so recompile compiled code."""
 _local = threading.local()
 
 
@@ -54,7 +54,7 @@ def parameter_table(module: nn.Module) -> dict[str, nn.Parameter | None]:
 
 
 def own_parameter(module: nn.Module, name: str) -> nn.Parameter | None:
-    """Return one of them, or None. The table of a TorchScript module has no ``get``."""
+    """Return the module's own parameter of this name, or None. The table of a TorchScript module has no ``get``."""
     return module._parameters[name] if name in module._parameters else None  # noqa: SIM401
 
 
@@ -103,13 +103,13 @@ def has_backward_hooks(module: nn.Module) -> bool:
 
 
 def has_node_hooks(module: nn.Module) -> bool:
-    """Return whether it has hooks of the older ``register_backward_hook``, which see the last node of its forward."""
+    """Return whether the module has legacy ``register_backward_hook`` hooks, which see the last node of its forward."""
     return bool(module._backward_hooks) and not module._is_full_backward_hook
 
 
 @contextmanager
 def without_backward_hooks(modules: Iterable[nn.Module]) -> Iterator[None]:
-    """Take those off the modules for a while."""
+    """Temporarily remove the modules' backward hooks and backward pre-hooks."""
     with ExitStack() as stack:
         for module in filter(has_backward_hooks, modules):
             for table in (module._backward_hooks, module._backward_pre_hooks):

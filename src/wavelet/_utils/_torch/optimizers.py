@@ -14,7 +14,7 @@ GROWTH_TRACKER = "_growth_tracker"
 """The key under which a GradScaler saves its count of finite steps."""
 
 StepListener = Callable[[Optimizer, bool], None]
-"""Is told which optimizer is about to step, and whether that was given a closure. It must change nothing."""
+"""A callback that gets the optimizer about to step, and whether the step has a closure. It must change nothing."""
 _LISTENING_HOOK = -1
 """The key of the one hook that serves all listeners. Torch numbers its own hooks from zero."""
 _listeners: list[StepListener] = []
@@ -22,7 +22,7 @@ _listeners_lock = threading.RLock()  # the garbage collector may remove a listen
 
 
 def add_step_listener(listener: StepListener) -> None:
-    """Call it before each uncompiled step of any optimizer."""
+    """Call ``listener`` before each uncompiled step of any optimizer."""
     with _listeners_lock:
         _listeners.append(listener)
         _global_optimizer_pre_hooks[_LISTENING_HOOK] = _tell_listeners
@@ -88,7 +88,7 @@ def as_step_of(optimizer: Any, function: Callable[..., Any]) -> Callable[..., An
 
 
 def scaler_marks(scaler: Any) -> tuple[Any, ...]:
-    """Return what differs whenever a GradScaler's state does, without reading its tensors."""
-    tensors = [each for each in (scaler._scale, scaler._growth_tracker) if each is not None]
+    """Return a fingerprint that changes whenever a GradScaler's state does, without reading its tensors' values."""
+    tensors = [tensor for tensor in (scaler._scale, scaler._growth_tracker) if tensor is not None]
     settings = scaler.get_growth_factor(), scaler.get_backoff_factor(), scaler.get_growth_interval()
     return *settings, scaler._init_scale, scaler._init_growth_tracker, *((id(x), x._version) for x in tensors)

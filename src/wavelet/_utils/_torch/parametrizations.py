@@ -1,7 +1,7 @@
-"""Keeping a parametrization that lasts for one forward from counting as a write to its weight.
+"""Keeps a parametrization that lasts for one forward from counting as a write to its weight.
 
-Registering one calls ``weight.set_(weight)``, which changes nothing but the weight's version. PEFT does so in each
-forward, for LoRA on a parameter such as those of fused experts.
+Registering a parametrization calls ``weight.set_(weight)``, which changes nothing but the weight's version. PEFT does
+so in each forward, for LoRA on a parameter such as the weight of fused experts.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _SETTER = "_maybe_set"
 
 
 def without_setting_to_itself() -> AbstractContextManager[None]:
-    """Let this thread's parametrizations leave such a call out."""
+    """Return a context in which this thread's parametrizations omit the call ``weight.set_(weight)``."""
     return _PATCH.reporting_to(lambda: None)
 
 

@@ -16,11 +16,11 @@ PATCHES: dict[str, Patch] = {}
 
 
 class Patch:
-    """Is installed when the first thread enters `applied`, and removed when the last one leaves.
+    """A monkey patch that is installed when the first thread enters `applied`, and removed when the last one leaves.
 
     Args:
-        name: under which docs/design.md lists it.
-        install: makes the replacements, and leaves in the stack what undoes them.
+        name: The name under which docs/design.md lists the patch.
+        install: A function that makes the replacements, and pushes the callbacks that undo them on the given stack.
     """
 
     def __init__(self, name: str, install: Callable[[ExitStack], None]) -> None:
@@ -62,7 +62,7 @@ class NoticingPatch(Patch):
 
     @property
     def listeners(self) -> tuple[Callable[..., object], ...]:
-        """Those of this thread."""
+        """The listeners of the current thread."""
         return getattr(self._local, "listeners", ())
 
     @contextmanager

@@ -1,4 +1,4 @@
-"""What torch knows of the processor's instructions, and the threads on which it runs its own CPU operators."""
+"""Detects the CPU's instruction sets, and finds the OpenMP runtime on which torch runs its CPU operators."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ import torch
 
 @functools.cache
 def lacks_16_bit_units() -> bool:
-    """Whether it is known to multiply bfloat16 and float16 more slowly than float32.
+    """Whether the CPU is known to multiply bfloat16 and float16 more slowly than float32.
 
-    That is an x86 processor with neither AVX-512 BF16 nor AMX. Those with units for float16 have one of these too. On
-    Arm it is one without the BF16 extension, which only newer versions of torch can tell.
+    On x86, such a CPU has neither AVX-512 BF16 nor AMX; every CPU with float16 units has one of the two. On Arm, it
+    lacks the BF16 extension, which only newer versions of torch can detect.
     """
     machine = platform.machine().lower()
     if machine in ("x86_64", "amd64"):
@@ -28,17 +28,17 @@ def lacks_16_bit_units() -> bool:
 
 @functools.cache
 def has_avx2() -> bool:
-    """Whether torch uses those instructions, or wider ones of x86."""
+    """Whether torch uses AVX2 or AVX-512 instructions."""
     return torch.backends.cpu.get_cpu_capability() in ("AVX2", "AVX512")
 
 
 @functools.cache
 def has_mkl_on(vendor: str) -> bool:
-    """Whether torch multiplies with MKL, and the processor gives its vendor this name."""
+    """Whether torch multiplies matrices with MKL, and the CPU's vendor string is ``vendor``."""
     try:
         description = Path("/proc/cpuinfo").read_text(encoding="utf-8")
     except OSError:
-        description = platform.processor()  # which ends in that name on Windows
+        description = platform.processor()  # on Windows, this ends in the vendor string
     return torch.backends.mkl.is_available() and vendor in description
 
 

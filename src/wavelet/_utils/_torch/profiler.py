@@ -20,15 +20,15 @@ _LOG_LEVELS = {
 
 
 def profiler_range(name: str) -> AbstractContextManager[Any]:
-    """Return a named range while a profiler runs. Otherwise it would only cost a small model time."""
+    """Return a named profiler range, or a null context if no profiler runs, since ranges slow a small model down."""
     return torch.profiler.record_function(name) if torch.autograd.profiler._is_profiler_enabled else nullcontext()
 
 
 @contextmanager
 def recording_ranges(*, is_on: bool) -> Iterator[None]:
-    """Say whether a profiler records the operators and named ranges of this thread. It records allocations anyway.
+    """Set whether a profiler records this thread's operators and named ranges. It records allocations anyway.
 
-    Torch does not tell the earlier setting, so the opposite holds afterwards.
+    Torch does not expose the earlier setting, so on exit the setting becomes ``not is_on``.
     """
     torch._C._autograd._enable_record_function(is_on)
     try:
@@ -44,7 +44,7 @@ def event_tree(profiler: Any) -> Any:
 
 @contextmanager
 def quiet_profiler() -> Iterator[None]:
-    """Keep what the profiler says about itself, and about memory from before, off the user's terminal."""
+    """Silence the profiler's status messages, and its warnings about memory that was allocated before it started."""
     os.environ.setdefault("KINETO_LOG_LEVEL", "9")  # read when the first profiler starts
     library, variable = _LOG_LEVELS.get(sys.platform, _LOG_LEVELS["linux"])
     try:

@@ -1,4 +1,4 @@
-"""Noticing when activation checkpointing begins to recompute: both of its variants enter ``torch.random.fork_rng``."""
+"""Detects when activation checkpointing begins to recompute: both of its variants enter ``torch.random.fork_rng``."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import torch
 from wavelet._utils._torch.patches import Patch, wrap_attribute
 
 Guard = Callable[[AbstractContextManager[Any], bool], AbstractContextManager[Any]]
-"""Takes torch's context and whether that forks the random state, and returns the context to enter in its place."""
+"""Takes the ``fork_rng`` context and its ``enabled`` flag, and returns the context to enter in its place."""
 
 _local = threading.local()
 

@@ -1,4 +1,4 @@
-"""Telling the tensors that Python code holds from those that only a graph keeps alive."""
+"""Distinguishes the tensors that Python code holds from tensors that only an autograd graph keeps alive."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def dereferenced(reference: weakref.ref[Tensor]) -> Tensor | None:
 
 
 def _count(reference: weakref.ref[Tensor]) -> int:
-    """Return the Python references to a tensor that torch holds too, and the most possible for any other live one."""
+    """Return a tensor's Python reference count: 0 if it is dead, and ``sys.maxsize`` unless torch holds it too."""
     tensor = dereferenced(reference)
     if tensor is None:
         return 0
@@ -39,7 +39,7 @@ def _count(reference: weakref.ref[Tensor]) -> int:
 
 @cache
 def _count_if_only_torch_holds() -> int:
-    """Whether torch's own reference counts depends on its version, so a gradient serves for comparison."""
+    """Measure `_count` on a gradient that only torch holds, since the result depends on torch's version."""
     with without_dispatch_modes(), outside_transforms(), torch.inference_mode(False):
         owner = torch.zeros((), device="cpu")
         owner.grad = torch.zeros_like(owner)

@@ -1,4 +1,4 @@
-"""Noticing code that saves, restores or seeds torch's random state, as it must to draw the same dropout masks twice.
+"""Detects code that saves, restores or seeds torch's random state, as it must to draw the same dropout masks twice.
 
 Such code, like a cached contrastive loss, is right only if both passes draw in the same way: with torch's own dropout,
 on tensors of the same shapes. One of the passes may run in the backward or in the training loop, where nothing sees it.
@@ -54,11 +54,11 @@ class _NoticedGenerator:
 
 
 class _RandomModule(ModuleType):
-    """``torch.random``, whose functions find the stand-in among their globals, while other code gets the generator."""
+    """The class of the patched ``torch.random``. Its functions see `_NoticedGenerator`, and other code the original."""
 
     @property
     def default_generator(self) -> torch.Generator:
-        _notice()  # what is done with it cannot be seen
+        _notice()  # the caller's use of the original generator cannot be observed
         generator: torch.Generator = vars(self)["default_generator"].generator
         return generator
 

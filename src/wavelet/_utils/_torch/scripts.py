@@ -1,4 +1,4 @@
-"""Noticing calls of TorchScript, whose operators no function mode sees."""
+"""Detects calls of TorchScript, whose operators no function mode sees."""
 
 from __future__ import annotations
 

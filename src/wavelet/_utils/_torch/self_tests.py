@@ -1,4 +1,4 @@
-"""Confirming, once in a process, that the private interfaces of torch which Wavelet patches work in this version.
+"""Tests, once per process, that the private torch interfaces which Wavelet patches work in the installed version.
 
 A patch that torch no longer calls fails in silence, so each is tried on a few numbers before a feature relies on it.
 """
@@ -34,8 +34,8 @@ class Interface(NamedTuple):
     """A private interface of torch.
 
     Args:
-        purpose: what it lets Wavelet do.
-        works: tries it, and may also raise if it does not work.
+        purpose: What the interface lets Wavelet do, as a verb phrase for messages.
+        works: A function that tests the interface. It returns False or raises if the interface does not work.
     """
 
     purpose: str
@@ -49,7 +49,7 @@ def obstacle(interfaces: tuple[Interface, ...]) -> str:
 
 
 def failure_of(interfaces: tuple[Interface, ...]) -> str:
-    """Say what went wrong in the test of that interface."""
+    """Describe how the test of the first broken interface failed; empty if all interfaces work."""
     return next(filter(None, map(_failure, interfaces)), "")
 
 
@@ -103,7 +103,7 @@ def _three() -> Tensor:
 
 
 def _sees_custom_functions() -> bool:
-    """Reentrant checkpointing is one, and must keep its block as its first argument."""
+    """Test with reentrant checkpointing, a custom function that must keep its block as its first argument."""
     listener, three, hidden = _Listener(), _three(), []
 
     def square(value: Tensor) -> Tensor:
@@ -129,7 +129,7 @@ def _sees_checkpointed_blocks() -> bool:
 
 
 def _sees_compiled_calls() -> bool:
-    """``run`` takes the way of a compiled function, without compiling and without the compiler's own patches."""
+    """Test with ``_dynamo.run``, which is called like a compiled function, but compiles and patches nothing."""
     import torch._dynamo
 
     calls: list[None] = []
@@ -158,7 +158,7 @@ def _guards_deferred_memory() -> bool:
 
 
 def _sees_the_random_state() -> bool:
-    """The state stays as it is: torch rejects the empty one, and CUDA's functions are only read."""
+    """Test without changing the random state: torch rejects an empty state, and CUDA's functions are not called."""
     calls: list[None] = []
     user = {"__name__": "user", "torch": torch}  # calls from Wavelet's own modules do not count
     with noticing_replays(lambda: calls.append(None)):

@@ -23,9 +23,9 @@ without_dispatch_modes = _python_dispatch._disable_current_modes
 tree_leaves = _pytree.tree_leaves
 tree_map_only = _pytree.tree_map_only
 suggested_layout = suggest_memory_format
-"""Returns the layout for which torch's kernels take a tensor, and which they give their results."""
+"""Returns the memory format that torch's kernels infer for a tensor, and use for their results."""
 GROUPED_PRODUCT = torch._grouped_mm
-"""``F.grouped_mm`` calls it. Its ``offs`` say at which row each group ends."""
+"""The operator behind ``F.grouped_mm``. Its argument ``offs`` gives the row at which each group ends."""
 _BYTE = torch.zeros((), dtype=torch.int8, device="cpu")
 _NO_MEMORY = "an extension reads the memory of a tensor that is not computed yet"
 _GUARDS_CONSTANT_POINTERS = hasattr(torch._C, "_set_storage_data_ptr_access_error_msg")
@@ -33,7 +33,7 @@ _GUARDS_CONSTANT_POINTERS = hasattr(torch._C, "_set_storage_data_ptr_access_erro
 
 
 class EagerDispatchMode(TorchDispatchMode):
-    """A mode that is only entered while the compiler is off, so torch need not turn that off around each operator."""
+    """A dispatch mode that is only entered in eager mode, so torch need not disable Dynamo around each operator."""
 
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
@@ -94,7 +94,7 @@ def is_only_user_of_storage(tensor: Tensor) -> bool:
 
 
 def has_storage(tensor: Tensor) -> bool:
-    """Return whether a tensor has a storage. Those inside ``torch.vmap`` have none."""
+    """Return whether a tensor has a storage. Tensors inside ``torch.vmap`` have none."""
     return torch._C._has_storage(tensor)
 
 
@@ -113,7 +113,7 @@ def lacks_memory(tensor: Tensor) -> bool:
 
 
 def is_last_held_elsewhere(leaves: list[Tensor]) -> bool:
-    """Return whether Python code has a reference to the last of these leaves of a graph, other than this list.
+    """Return whether Python code refers to the graph leaf ``leaves[-1]`` from anywhere but this list.
 
     Whether the graph's own reference counts depends on the version of torch, so a new leaf serves for comparison.
     """
@@ -124,7 +124,7 @@ def is_last_held_elsewhere(leaves: list[Tensor]) -> bool:
 
 
 def is_python_integer(scalar: Tensor) -> bool:
-    """Return whether torch has wrapped a Python integer in this tensor, which then takes any other's dtype."""
+    """Return whether the tensor is a Python integer that torch has wrapped, and so takes the other operand's dtype."""
     return scalar.dtype == torch.int64 and torch.result_type(scalar, _BYTE) == torch.int8
 
 
@@ -132,7 +132,8 @@ def wrapper_of(
     kind: type[Tensor], shape: tuple[int, ...], dtype: torch.dtype, device: torch.device, *, requires_grad: bool = False
 ) -> Any:
     """Return a tensor of a subclass that has no memory. Asking for its address raises, also in C++."""
-    # By position the call takes a quarter less time. It has no strides, offset or memory format, and is not pinned.
+    # Positional arguments make this call take a quarter less time. The tensor gets no strides, offset or memory format,
+    # and is not pinned.
     wrapper = Tensor._make_wrapper_subclass(
         kind, shape, None, None, None, dtype, torch.strided, device, False, requires_grad
     )
@@ -166,7 +167,10 @@ def is_custom_operator(operator: Any) -> bool:
 
 
 def unknown_higher_order(error: object) -> str:
-    """Return the higher-order operator for which torch 2.8 has raised, where later versions ask the mode; or ""."""
+    """Return the higher-order operator that an error of torch 2.8 names as unsupported by a mode, or an empty string.
+
+    Later versions pass such an operator to the mode instead of raising.
+    """
     is_candidate = isinstance(error, NotImplementedError)
     found = re.match(r"There was no rule registered for HOP (\w+)", str(error)) if is_candidate else None
     return found[1] if found else ""
@@ -214,7 +218,7 @@ def is_operator(func: Any) -> bool:
 
 
 def mutable_arguments(operator: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> list[torch.Tensor]:
-    """Return the tensors that a call may write to. Without the name of an overload, any of them counts."""
+    """Return the tensors that a call may write to. If the operator names no overload, all of its overloads count."""
     is_packet = isinstance(operator, OpOverloadPacket)
     overloads = [getattr(operator, name) for name in operator.overloads()] if is_packet else [operator]
     written = []

@@ -85,15 +85,18 @@ def is_fsdp_module(module: nn.Module) -> bool:
 
 
 def may_return_lazily(module: Any, own_hooks: int) -> bool:
-    """Whether a module is FSDP2's root, keeps its weights after the forward, and has no hook that needs its outputs."""
+    """Whether a module is FSDP2's root, keeps its weights after the forward, and has no hook that needs its outputs.
+
+    ``own_hooks`` is the number of forward hooks that Wavelet has registered on the module.
+    """
     state = module._get_fsdp_state()
     groups = getattr(state, "_fsdp_param_groups", None) or filter(None, [state._fsdp_param_group])
     is_unseen = len(module._forward_hooks) == own_hooks + 1 and state._mp_policy.output_dtype is None
-    return bool(state._is_root) and is_unseen and not any(each._reshard_after_forward for each in groups)
+    return bool(state._is_root) and is_unseen and not any(group._reshard_after_forward for group in groups)
 
 
 def begin_backward(root: Any, *_: Any) -> None:
-    """Tell FSDP2 what the gradient of one of the root's outputs would."""
+    """Run FSDP2's pre-backward hook, which the gradient of one of the root's outputs would normally trigger."""
     root._get_fsdp_state()._pre_backward(None)
 
 
@@ -101,10 +104,10 @@ def reduces_each_backward(model: nn.Module) -> bool:
     """Whether FSDP2 leaves the gradient of the next backward, and nothing else, in the shards' ``.grad``."""
     groups = _groups(model)
     held = (
-        each.unsharded_accumulated_grad is not None
-        or getattr(getattr(each, "_unsharded_param", None), "grad", None) is not None
+        parameter.unsharded_accumulated_grad is not None
+        or getattr(getattr(parameter, "_unsharded_param", None), "grad", None) is not None
         for group in groups
-        for each in group.fsdp_params
+        for parameter in group.fsdp_params
     )
     is_on = all(each.reduce_grads and each.all_reduce_grads and each._partial_reduce_output is None for each in groups)
     return is_on and not any(held) and not _is_finalized_manually(model)
@@ -127,8 +130,8 @@ def can_gather(model: Any) -> bool:
     return (
         root._is_root is not False
         and not _is_finalized_manually(model)
-        and not any(each._is_root for each in others)
-        and not any(each._mp_policy.param_dtype or each._mp_policy.output_dtype for each in states)
+        and not any(state._is_root for state in others)
+        and not any(state._mp_policy.param_dtype or state._mp_policy.output_dtype for state in states)
         and not any(each.is_dtensor or each.offload_to_cpu for group in _groups(model) for each in group.fsdp_params)
     )
 
@@ -143,12 +146,12 @@ def gathered(model: Any) -> Iterator[None]:
         for group in _groups(model):
             group.unshard()
             group.wait_for_unshard()
-        for each in states:
-            each._training_state = phases.PRE_BACKWARD
+        for state in states:
+            state._training_state = phases.PRE_BACKWARD
         yield
     finally:
-        for each in states:
-            each._training_state = phases.IDLE
+        for state in states:
+            state._training_state = phases.IDLE
         for group in _groups(model):
             group.reshard()
 
@@ -182,5 +185,5 @@ def _states(model: Any) -> list[Any]:
 
 
 def _groups(model: nn.Module) -> list[Any]:
-    found = (getattr(each, "_fsdp_param_groups", None) or [each._fsdp_param_group] for each in _states(model))
+    found = (getattr(state, "_fsdp_param_groups", None) or [state._fsdp_param_group] for state in _states(model))
     return [group for groups in found for group in groups if group is not None]

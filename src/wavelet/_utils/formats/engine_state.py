@@ -39,10 +39,10 @@ _SPLIT = "microbatches"
 
 
 def upgrade_engine_state(state: dict[str, Any]) -> dict[str, Any]:
-    """Return a release's state in the current version, without changing the argument; anything else as it is.
+    """Upgrade a state that an earlier release saved, without changing the argument. Return any other value as it is.
 
     Raises:
-        NewerFormatError: a newer Wavelet saved the state.
+        NewerFormatError: A newer Wavelet saved the state.
     """
     version = state.get("version") if isinstance(state, dict) else None
     refuse_newer("the engine's state", version, VERSION)
@@ -102,7 +102,7 @@ def with_coded_refusals(state: dict[str, Any]) -> dict[str, Any]:
     """Bring verdicts of versions 5 and 6, which give each refusal only as a text, into the form of version 7.
 
     `_CODES` has the texts that the releases have written, so they stay as they are when a message is reworded. Only
-    those on which a decision has depended get their code.
+    the texts on which a decision has depended get a code of their own.
     """
     state = dict(state)
     if "verdicts" in state:  # of an asynchronous rule
@@ -160,7 +160,7 @@ def _module_history(old: dict[str, Any]) -> dict[str, Any]:
 
 
 def _refusal(text: str, feature: str, scope: str = "until next check") -> dict[str, str]:
-    """The scope has already had its effect, on when the next check is due."""
+    """Return a stored refusal. The default scope is harmless, since the time of the next check is already stored."""
     return {"code": _CODES.get(text, "unrecorded"), "text": text, "feature": feature, "scope": scope}
 
 

@@ -1,4 +1,4 @@
-"""The check that every stored format shares, and the versions of checkpoint folders, profiles and plans.
+"""Format versions of checkpoint folders, profiles and plans, and the version check for all stored formats.
 
 Version 1 of a profile or a plan has one path through the model, in "calls", and version 2 has several, in "paths".
 Neither states its number. From version 3 on it is in "format_version".
@@ -35,10 +35,10 @@ def versioned(fields: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def upgrade_document(fields: Mapping[str, Any], kind: str) -> dict[str, Any]:
-    """Return the current fields of the class named ``kind``, without the version number.
+    """Upgrade the stored fields of a profile or a plan, and drop the version number. ``kind`` is the class's name.
 
     Raises:
-        NewerFormatError: a newer Wavelet wrote them.
+        NewerFormatError: A newer Wavelet wrote the fields.
     """
     values = dict(fields)
     version = values.pop("format_version", DOCUMENT_VERSION)

@@ -1,4 +1,4 @@
-"""Finding the C++ compilers of this machine, and building a shared library with one."""
+"""Finds this machine's C++ compilers, and builds shared libraries with them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from wavelet._utils.native.recipe import Platform, this_platform
 from wavelet._utils.phases import Phase, in_phase
 
 _TIME_LIMIT = 120.0
-"""In seconds. A build takes a few, so only a compiler that hangs reaches it."""
+"""The timeout of a compiler call, in seconds. A build takes a few seconds, so only a compiler that hangs reaches it."""
 _FOR_THIS_PROCESSOR = ("-march=native", "-mcpu=native", "-xHost")
 """These are dropped from ``$CXX``, since machines that share a cache would load instructions that they lack."""
 _FOR_CLANG = ("-mllvm", "-inline-threshold=3000")
@@ -28,16 +28,16 @@ _WINDOWS_IMPORTS = {
     "kernel32": ("SwitchToThread",),
     "ntdll": ("__chkstk",),
 }
-"""All that the kernels call, by the DLL of Windows that has it."""
+"""The external functions that the kernels call, by the Windows DLL that exports them."""
 
 
 class BuildFailed(Exception):
-    """A library cannot be had; the message is a sentence without its full stop."""
+    """A library could not be built or loaded. The message is a sentence without its full stop."""
 
 
 @dataclass(frozen=True)
 class Compiler:
-    """A program that takes the flags of GCC, the user's options for it, and the seconds that one call may take."""
+    """A compiler that takes GCC's flags, with the user's options for it and a timeout in seconds for each call."""
 
     program: str
     options: tuple[str, ...] = ()
@@ -45,16 +45,16 @@ class Compiler:
 
     @property
     def is_installed(self) -> bool:
-        """Whether the program can be started, and is more than an offer to install it."""
+        """Whether the program exists, and is not a macOS stub that only offers to install the developer tools."""
         path = shutil.which(self.program)
         return path is not None and not _is_stub_of_xcode(Path(path))
 
     @in_phase(Phase.BUILDING_KERNELS)
     def build(self, source: Path, flags: Sequence[str]) -> bytes:
-        """Return the contents of a source's shared library.
+        """Compile a source file into a shared library, and return the library's bytes.
 
         Raises:
-            BuildFailed: the compiler fails, hangs or has no folder to work in.
+            BuildFailed: The compiler fails, hangs or has no folder to work in.
         """
         try:
             with tempfile.TemporaryDirectory(prefix="wavelet-build-") as folder:
@@ -65,7 +65,7 @@ class Compiler:
             raise BuildFailed(f"it could not be built: {error}") from error
 
     def _write(self, library: Path, source: Path, flags: Sequence[str]) -> None:
-        is_clang = "clang" in self._run([*self.options, "--version"])  # a Mac's g++ is
+        is_clang = "clang" in self._run([*self.options, "--version"])  # on a Mac, g++ is Clang too
         own_flags = _FOR_CLANG if is_clang else ()
         self._run([*self.options, str(source), *flags, *own_flags, "-fPIC", "-shared", "-o", str(library)])
 
@@ -89,8 +89,8 @@ class Compiler:
 class Zig(Compiler):
     """The Clang inside Zig. It builds for any ``target``, from sources that need only the headers of the C++ library.
 
-    It links none of its runtime libraries, which would take it over a minute to build. The process that loads a kernel
-    has what that calls.
+    Zig's runtime libraries are not linked, since building them would take over a minute. The process that loads a
+    kernel already has the functions that the kernel calls.
     """
 
     target: Platform
@@ -108,21 +108,21 @@ class Zig(Compiler):
             self._run(["cc", *target, compiled, "-shared", "-nostdlib", "-s", "-o", str(library)], **caches)
 
     def _link_dll(self, library: Path, compiled: str) -> None:
-        """A DLL must name the DLL of each function that it imports."""
+        """Link an object file into a DLL, with import libraries that name the DLL of each imported function."""
         imports = []
         for name, functions in _WINDOWS_IMPORTS.items():
             listing = library.with_name(f"{name}.def")
             listing.write_text(f"LIBRARY {name}.dll\nEXPORTS {' '.join(functions)}\n", encoding="ascii")
             imports.append(str(listing.with_suffix(".lib")))
             self._run(["dlltool", "-m", "i386:x86-64", "-d", str(listing), "-l", imports[-1]])
-        # MinGW's function that touches the pages of a large stack frame does the same as that of Windows.
+        # MinGW's stack probe, which touches the pages of a large frame, does the same as Windows' __chkstk.
         probes_stack = "-alternatename:___chkstk_ms=__chkstk"
         options = ("-lldmingw", "-dll", "-noentry", "-export-all-symbols", probes_stack)
         self._run(["lld-link", *options, compiled, *imports, f"-out:{library}"])
 
 
 def _is_stub_of_xcode(program: Path) -> bool:
-    """A Mac has such programs beside ``xcode-select``. Without the developer tools, each opens a dialog and fails."""
+    """Whether a program is a macOS stub that would open a dialog and fail, because the developer tools are missing."""
     selector = program.with_name("xcode-select")
     if sys.platform == "darwin" and selector.exists():
         return subprocess.run([selector, "--print-path"], capture_output=True, check=False).returncode != 0
@@ -150,9 +150,9 @@ def packaged_compilers(target: Platform | None = None) -> list[Compiler]:
 
 
 def kernel_compilers() -> list[Compiler]:
-    """Return those that could build a kernel for this machine, in the order of preference.
+    """Return the compilers that could build a kernel for this machine, in the order of preference.
 
-    On Windows, Microsoft's lacks the vector extensions, and MinGW's GCC does not align AVX vectors on the stack.
+    Windows uses only Zig: MSVC lacks the vector extensions, and MinGW's GCC does not align AVX vectors on the stack.
     """
     return [*([] if sys.platform == "win32" else system_compilers()), *packaged_compilers()]
 

@@ -1,7 +1,7 @@
-"""Which kernels there are, with which flags they are compiled for each platform, and where a wheel holds them.
+"""The build recipe of the C++ kernels: their sources, their flags for each platform, and their paths in a wheel.
 
 For example, the wheel for Windows has ``devices/lib/AVX2/attention.dll``, and the same for AVX-512 and for processors
-with neither. A checkout has no such folder, and compiles the one that it needs with the same flags.
+with neither. A checkout has no such folder, and compiles the variant that it needs with the same flags.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import NamedTuple
 SOURCES = Path(__file__).parents[2] / "devices"
 PACKAGED = SOURCES / "lib"
 FAILURE = "failure.txt"
-"""Lies in that folder in place of the libraries if the installation could not build them, and says why."""
+"""The file in `PACKAGED` that says why the installation could not build the libraries, if it could not."""
 
 BASELINE = "DEFAULT"
 """The variant that every processor of a platform can run: SSE2 or NEON."""
@@ -30,13 +30,14 @@ _FLAGS = (
 
 
 class Platform(NamedTuple):
-    """One for which wheels hold kernels.
+    """A platform for which wheels contain compiled kernels.
 
     Args:
-        system, machine: as `sys.platform` and Linux name them.
-        zig_target: with the oldest version of the system that can load the libraries.
-        wheel_tag: which says the same.
-        suffix: of a library.
+        system: The operating system, as `sys.platform` names it.
+        machine: The CPU architecture, as Linux names it.
+        zig_target: Zig's target triple, with the oldest version of the system that can load the libraries.
+        wheel_tag: The wheel's platform tag, which states the same oldest version.
+        suffix: The file extension of a shared library.
     """
 
     system: str
@@ -60,7 +61,7 @@ PLATFORMS = {
 
 
 def this_platform() -> Platform | None:
-    """Return that of this Python, or None if only a compiler of the system could build kernels for it."""
+    """Return the platform of this Python, or None if only a system compiler could build kernels for it."""
     machine = platform.machine().lower().replace("arm64", "aarch64")
     if sys.platform == "win32":  # the machine may be an Arm that emulates x86-64 for this Python
         machine = sysconfig.get_platform().replace("win-amd64", "x86_64")
@@ -68,17 +69,17 @@ def this_platform() -> Platform | None:
 
 
 def kernel_sources() -> list[Path]:
-    """Return one file for each library. The pool allocator, which lies a folder higher, is none of them."""
+    """Return the source file of each kernel library. The pool allocator, which lies a folder higher, is excluded."""
     return sorted(SOURCES.glob("*/*.cpp"))
 
 
 def headers_of(source: Path) -> list[Path]:
-    """Return those of Wavelet's that a kernel may include."""
+    """Return the Wavelet headers that a kernel's source may include."""
     return [SOURCES / "threads.hpp", SOURCES / "vectors.hpp", *sorted(source.parent.glob("*.hpp"))]
 
 
 def variant_for(capability: str) -> str:
-    """Return the best one for a processor, given torch's name for its instructions."""
+    """Return the best kernel variant for a CPU, given torch's name for its instruction set."""
     return capability if capability in _INSTRUCTIONS else BASELINE
 
 

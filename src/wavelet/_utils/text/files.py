@@ -12,7 +12,7 @@ def read_text(path: Path) -> str:
     """Read UTF-8 with or without a byte order mark, or UTF-16 with one, which Windows PowerShell writes.
 
     Raises:
-        ValueError: the file is unreadable, too large or not text. The message starts with its name.
+        ValueError: The file is unreadable, too large or not text. The message starts with its name.
     """
     try:
         with path.open("rb") as file:

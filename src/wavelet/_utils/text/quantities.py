@@ -17,10 +17,10 @@ _TIMES = {"s": 1.0, "ms": 1e-3, "us": 1e-6, "μs": 1e-6, "ns": 1e-9}
 
 
 def quantity(text: str) -> tuple[float, str] | None:
-    """Split text such as ``1.5 GiB``, ``1,5x`` or ``1,024.0 MiB`` into number and unit; None if it is neither.
+    """Split text such as ``1.5 GiB``, ``1,5x`` or ``1,024.0 MiB`` into number and unit; None if it has another form.
 
     Raises:
-        ValueError: a comma could be a decimal mark as well as a thousands separator.
+        ValueError: A comma could be a decimal mark as well as a thousands separator.
     """
     match = _QUANTITY.fullmatch(unicodedata.normalize("NFKC", text).removeprefix("\ufeff").strip())
     if match is None:
@@ -40,7 +40,7 @@ def bits_per_second(rate: str) -> int:
     """Parse a rate such as ``500mbit``, ``1 Gbit/s`` or ``500Mbps``.
 
     Raises:
-        ValueError: it is no rate, could mean bytes, or is above the limit.
+        ValueError: The text is not a rate, could mean bytes, or is above the limit.
     """
     number, unit = quantity(rate) or (0.0, "")
     if unit.endswith(("Bps", "B/s", "B/S")):
@@ -57,7 +57,7 @@ def seconds_in(time: str) -> float:
     """Parse a time such as ``1ms``, ``0.1 ms`` or ``100µs``.
 
     Raises:
-        ValueError: it is no time, or is above the limit.
+        ValueError: The text is not a duration, or is above the limit.
     """
     number, unit = quantity(time) or (0.0, "")
     if unit.lower() not in _TIMES:

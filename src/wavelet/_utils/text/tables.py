@@ -71,7 +71,7 @@ def show(table: Table, console: Console | None = None) -> None:
     from rich.text import Text
 
     target = console or RichConsole(highlight=False)
-    if table.title:  # as the table's own, it would be wrapped at the table's width
+    if table.title:  # printed separately, since rich would wrap a table's title at the table's width
         target.print(Text(table.title, style="bold"))
     grid = RichTable(box=box.SIMPLE_HEAD, pad_edge=False, padding=(0, 1))
     for name in table.columns:

@@ -1,4 +1,4 @@
-"""Text that suits the user's terminal: words that its shell reads as they are meant, and symbols that it can show."""
+"""Adapts text to the user's terminal: shell quoting, and ASCII replacements for symbols that it cannot show."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from typing import TextIO
 
 _LOOKALIKES = str.maketrans({"✓": "+", "✗": "x", "×": "x", "–": "-", "−": "-", "─": "-", "″": '"', "…": "~"})
-"""For the symbols that Wavelet prints. Each is one character, so that tables keep their width."""
+"""ASCII replacements for the symbols that Wavelet prints. Each is one character, so that tables keep their width."""
 _ERROR_HANDLER = "wavelet.lookalikes"
 _PLAIN_ON_WINDOWS = re.compile(r"[\w./:\\-]+")
 """Neither cmd.exe nor PowerShell gives these characters a meaning."""
@@ -25,7 +25,7 @@ def quoted(word: str) -> str:
 
 
 def command_line(words: Iterable[str]) -> str:
-    """Return a whole command likewise."""
+    """Join the words into a command, with each word quoted for the user's shell."""
     return " ".join(map(quoted, words))
 
 
@@ -42,7 +42,11 @@ def tolerate_any_character(stream: TextIO) -> None:
 
 
 def _in_double_quotes(word: str) -> str:
-    """Backslashes count twice only before a quote. A doubled quote, unlike an escaped one, suits both shells."""
+    """Quote a word for Windows.
+
+    Backslashes are doubled only before a quote. A doubled quote, unlike an escaped one, suits both cmd.exe and
+    PowerShell.
+    """
     escaped = re.sub(r'(\\+)(?="|\Z)', r"\1\1", word).replace('"', '""')
     return f'"{escaped}"'
 
