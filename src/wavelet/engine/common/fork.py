@@ -11,16 +11,17 @@ class Quiets(Protocol):
     """An object that runs work in the background of the thread that forks."""
 
     def wait_until_idle(self) -> None:
-        """Return when nothing of it runs that a forked process could inherit half-done."""
+        """Wait until no background work is running that a forked process could inherit half-done."""
 
 
 _working: weakref.WeakSet[Quiets] = weakref.WeakSet()
 
 
 def quiet_before_fork(worker: Quiets) -> None:
-    """Let ``worker`` finish what it does before its caller forks, as a data loader's workers are made.
+    """Register ``worker`` to become idle before the process forks, as it does for a data loader's workers.
 
-    A fork in another thread waits for nothing: it has no say over what the caller's forward may be interrupted by.
+    An engine waits only if its caller's thread forks. Another thread's fork must not interfere with the caller's
+    forward.
     """
     if not _working and hasattr(os, "register_at_fork") and not _registered:
         os.register_at_fork(before=_wait_for_all)

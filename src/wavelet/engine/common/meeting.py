@@ -22,16 +22,16 @@ def meet_ranks(
     """Connect to the other ranks, if there are any, and take the weights, buffers and optimizer state of rank 0.
 
     Raises:
-        ValueError: the ranks differ in their settings or models.
+        ValueError: The ranks differ in their settings or models.
     """
     if options.exchange is None:
         return Alone()
     parameters, buffers, known = list(model.parameters()), list(model.buffers()), optimizer.state
     states = [
-        (index, *entry) for index, each in enumerate(parameters) if each in known for entry in known[each].items()
+        (index, *entry) for index, weight in enumerate(parameters) if weight in known for entry in known[weight].items()
     ]
     # Strides too: gradients and weights travel in the order in which they lie in memory.
-    shapes = [(tuple(each.shape), each.stride(), str(each.dtype)) for each in parameters]
+    shapes = [(tuple(weight.shape), weight.stride(), str(weight.dtype)) for weight in parameters]
     outline = [
         (*place, value if isinstance(value, (int, float)) else [tuple(tensor.shape) for tensor in tensors_in(value)])
         for *place, value in states

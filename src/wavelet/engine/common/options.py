@@ -27,9 +27,10 @@ class Tuning:
     """How batches are split and computed; see `wavelet.Wavelet`.
 
     Args:
-        is_explicit: whether the user gave ``microbatches``, which then overrides a loaded state's way of splitting.
-        changes_bits: the default of the kernels' switches, and the setting of those kernels that have none.
-        asked: the switches of the fast path that the user has set to True, where the default is None.
+        is_explicit: Whether the user gave ``microbatches``, which then overrides a loaded state's way of splitting.
+        changes_bits: Whether results may round differently from the plain loop's. This is the default of the kernels'
+            switches, and the setting of the kernels that have no switch.
+        asked: The names of the fast path's switches that default to None and that the user has set to True.
         evaluates: Whether batches run without gradients, and so have no backward.
     """
 
@@ -53,7 +54,7 @@ class Tuning:
 
     @property
     def asks_for_microbatches(self) -> bool:
-        """Whether the user has, with ``"auto"`` or with a number."""
+        """Whether the user has asked for microbatches, with ``"auto"`` or with a number above 1."""
         return self.is_explicit and self.microbatches != 1
 
     @property
@@ -76,7 +77,7 @@ class Tuning:
 
         Dropout keeps torch's masks, so that an evaluation leaves the plain loop's random state.
         """
-        of_training = cls.of(
+        training = cls.of(
             options.get("microbatches"),
             options.get("trim", True),
             fused=None,
@@ -88,7 +89,7 @@ class Tuning:
             audit=options.get("audit") or "auto",
             **{name: options[name] for name in _SWITCHES_OF_EVALUATION if name in options},
         )
-        return replace(of_training, microbatches=1, fast_dropout=False, asked=frozenset(), evaluates=True)
+        return replace(training, microbatches=1, fast_dropout=False, asked=frozenset(), evaluates=True)
 
     @classmethod
     def of(
@@ -112,12 +113,13 @@ class Tuning:
         audit: Any = None,
         fast_convolutions: Any = None,
     ) -> Tuning:
-        """Check the arguments. With ``is_plain`` the defaults are those that keep the plain loop's bits.
+        """Validate the user's arguments, and fill in the defaults.
 
-        ``wants_fast_path`` gives whole batches the defaults of those that may be split.
+        With ``is_plain``, the defaults keep results bitwise equal to the plain loop's. ``bounded`` says that there is a
+        memory budget. ``wants_fast_path`` turns the fast path on by default even if batches are never split.
 
         Raises:
-            ValueError: naming the first that makes no sense.
+            ValueError: An argument is invalid; the message names the first.
         """
         if microbatches not in (None, "auto"):
             check_count("microbatches", microbatches)
@@ -170,7 +172,7 @@ class Tuning:
 def number_of_microbatches(
     microbatches: int | Literal["auto"] | None, *, divide: bool, is_plain: bool, bounded: bool
 ) -> int | Literal["auto"]:
-    """Return what the arguments of an engine ask for, where 1 also means the plain loop's bits."""
+    """Return how many microbatches an engine's arguments ask for. A result of 1 also implies bitwise equal results."""
     if not divide:
         return 1
     if microbatches is not None:
@@ -196,7 +198,8 @@ class Options:
     """The validated arguments of an engine; see `wavelet.Wavelet`.
 
     Args:
-        chosen: whether the number of waves was left to us, so that the ranks must agree on it.
+        request: The memory budget or plan that the user has asked for, or None.
+        chosen: Whether Wavelet chooses the number of waves, so that the ranks must agree on it.
     """
 
     update: str

@@ -36,7 +36,7 @@ class Scheduling:
         self._step_count: int | None = None
 
     def step(self) -> None:
-        """Follow an update."""
+        """Step the scheduler after an update."""
         for optimizer in members(self._optimizer):
             mark_stepped(optimizer)
         if self._scheduler is not None:
@@ -45,12 +45,12 @@ class Scheduling:
             self._step_count = getattr(self._scheduler, "_step_count", None)
 
     def note_loaded(self) -> None:
-        """Accept the count of steps that a loaded state has."""
+        """Forget the scheduler's step count, so that the count of a loaded state causes no warning."""
         self._step_count = None
 
 
 class LossCaller(Protocol):
-    """What a runner says about its current call of the loss. `Runtime` documents these."""
+    """The state of a runner's current call of the loss. `Runtime` documents the members."""
 
     is_skipping: bool
 
@@ -65,8 +65,8 @@ class Runtime(ABC):
     """Trains one model under one update rule. Methods that `wavelet.Wavelet` also has are documented there.
 
     Attributes:
-        waves: how many; 0 while ``waves="auto"`` has not decided.
-        exchange: how the ranks synchronize, once the number of waves is decided.
+        waves: The number of waves; 0 while ``waves="auto"`` has not decided.
+        exchange: The object that synchronizes the ranks. It is set once the number of waves is decided.
     """
 
     waves: int
@@ -91,7 +91,7 @@ class Runtime(ABC):
         return [self.backward(batch, scale, sync=sync) for batch, scale in zip(batches, scales, strict=True)]
 
     def gains_from_many(self, batch: Any) -> bool:
-        """Whether a loop that takes batches one by one should collect those like this one for one call."""
+        """Whether a loop should collect batches like this one for one call of `step_many` or `backward_many`."""
         return False
 
     @property
@@ -102,7 +102,7 @@ class Runtime(ABC):
     @property
     @abstractmethod
     def runner(self) -> LossCaller | None:
-        """What calls the loss for the current batch; None for a plain forward of an asynchronous rule."""
+        """The runner that calls the loss for the current batch; None for a plain forward of an asynchronous rule."""
 
     @property
     def is_skipping(self) -> bool:
@@ -124,17 +124,20 @@ class Runtime(ABC):
 
     @property
     def is_rehearsing(self) -> bool:
-        """The same as `checking`, for an integration. Unlike a user, that keeps no side effect from an audit by it."""
+        """The value of `checking`, for integrations.
+
+        A user may read `checking` to hide a side effect from an audit. Reading this property does not count as that.
+        """
         return any(checker.checking for checker in self._checkers)
 
     @property
     def is_comparing_real_run(self) -> bool:
-        """Whether an audit compares the call that counts, which must then return the outputs of a rehearsal."""
+        """Whether an audit compares the real call of the loss, which must then return a rehearsal's outputs."""
         return self.runner is not None and self.runner.is_comparing_real_run
 
     @property
     def is_auditing_whole_batch(self) -> bool:
-        """Whether the loss is called by the audit of a batch that is neither split nor skips, on either side."""
+        """Whether an audit calls the loss, in either compared run, for a batch that neither is split nor skips."""
         return self.runner is not None and self.runner.is_auditing_whole_batch
 
     @property
@@ -144,7 +147,7 @@ class Runtime(ABC):
 
     @property
     def check_seconds(self) -> float:
-        """How long they took, together with a budget's measurements."""
+        """The time spent on the checks and on a budget's memory measurements."""
         return sum(checker.seconds for checker in self._checkers)
 
     @property
@@ -185,7 +188,7 @@ class Runtime(ABC):
 
     @abstractmethod
     def stop_recording(self) -> None:
-        """End the log, and convert its moments to seconds."""
+        """End the log, and convert its timestamps to seconds."""
 
     def __enter__(self: _Self) -> _Self:
         self.check_open()
@@ -201,11 +204,11 @@ class Runtime(ABC):
 
 
 class OneCall:
-    """A context manager around every call of the user's.
+    """A context manager around each public call of the engine, which rejects concurrent and re-entrant calls.
 
     Raises:
-        RuntimeError: another thread is in a call.
-        ValueError: a loss function or a hook calls the engine.
+        RuntimeError: Another thread is in a call.
+        ValueError: A loss function or a hook calls the engine.
     """
 
     def __init__(self) -> None:

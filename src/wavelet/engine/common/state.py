@@ -32,7 +32,7 @@ def common_state(runtime: Runtime, device: Device) -> dict[str, Any]:
 
 
 def on_device(state: dict[str, Any], device: Device) -> dict[str, Any]:
-    """Clone a state for loading, with the tensors that are adopted rather than copied on ``device``."""
+    """Clone a state for loading, and move to ``device`` the tensors that the engine adopts instead of copying."""
     own: dict[str, Any] = map_state(state, lambda tensor: tensor.clone())
     return own | {
         name: map_state(own[name], lambda each: each.to(device.device)) for name in ("kept", "buffers", "exchange")

@@ -23,7 +23,7 @@ class Step(ABC):
     `grad_norm` and `wait` raise `LostBatchError` if the backward or the update then fails.
 
     Attributes:
-        number: the batch's number, from 0.
+        number: The batch's number, counted from 0.
     """
 
     number: int

@@ -1,4 +1,4 @@
-"""What an integration tells an asynchronous engine about the loss function that it has made."""
+"""The hooks through which an integration, such as Trainer's, adapts an asynchronous engine to its loss function."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from wavelet.waves.checks.user_code import WrappedLoss
 
 @dataclass(frozen=True)
 class Words:
-    """The advice in error messages.
+    """The advice in error messages, worded for the user's training framework.
 
     Args:
-        weight: how to give the weight of a part.
-        whole: how to give each wave a whole batch, with a placeholder for the number of batches.
-        model: what a loss may use.
+        weight: How to report the weight of a part of a batch, with a placeholder for the value.
+        whole: How to give each wave a whole batch, with a placeholder for the number of batches.
+        model: Which model object the loss must be computed with.
     """
 
     weight: str = "return {} as 'weight'"
@@ -30,11 +30,11 @@ class Words:
 
 
 class Tool:
-    """The user's own loop. An integration overrides what it needs.
+    """The hooks of a training framework. The defaults suit the user's own loop, and an integration overrides them.
 
     Attributes:
-        shares_attributes: whether forwards use the plain attributes of the user's modules, and not a replica's copies.
-        wants_fast_path: whether batches have it by default, although the integration's options keep them whole.
+        shares_attributes: Whether forwards use the plain attributes of the user's modules, and not a replica's copies.
+        wants_fast_path: Whether the fast path is on by default, although the integration's options keep batches whole.
     """
 
     words = Words()
@@ -42,18 +42,18 @@ class Tool:
     wants_fast_path = False
 
     def unused_modules(self, replica: nn.Module) -> Collection[nn.Module]:
-        """Return those modules of a replica in whose place the user's own run."""
+        """Return the modules of a replica that never run, because the user's own modules run in their place."""
         return ()
 
     def begin_part(self, replica: nn.Module, batch: Any) -> None:
-        """Precede all calls of the loss for a wave's part of a batch."""
+        """Run before the first call of the loss for a wave's part of a batch."""
 
     def against_extra_calls(self) -> str:
-        """Return why the loss can be called only once for that part, or an empty string."""
+        """Return why the loss can be called only once for the current part of a batch, or an empty string."""
         return ""
 
     def end_part(self, loss: Tensor, outputs: Mapping[str, Any], microbatches: int) -> Mapping[str, Any]:
-        """Follow the calls that have counted, given their merged results. Return the outputs that the step gets."""
+        """Run after a part's real calls of the loss, given their merged results. Return the outputs for the `Step`."""
         return outputs
 
 

@@ -39,7 +39,7 @@ def check(
     """Validate the numeric and boolean arguments, and return the settings of the update rule.
 
     Raises:
-        ValueError: an argument is invalid; the message names the first.
+        ValueError: An argument is invalid; the message names the first.
     """
     if waves != "auto":
         check_count("waves", waves)
@@ -81,7 +81,7 @@ def _is_number_above_0(value: object) -> bool:
 
 
 def listed_batches(batches: Iterable[Any]) -> list[Any]:
-    """Return the batches for one call as a list, unless they are evidently one batch."""
+    """Return the batches for one call as a list. Raises a ValueError if the argument is evidently a single batch."""
     if isinstance(batches, (Mapping, torch.Tensor, str)):
         raise ValueError(f"this call takes several batches, but got one {type(batches).__name__}: put it into a list.")
     if isinstance(batches, Sequence):
@@ -107,7 +107,7 @@ def check_objects(
     """Refuse objects of the wrong kind, and schedulers that the engine cannot step.
 
     Raises:
-        ValueError: naming the object.
+        ValueError: An object is invalid; the message names it.
     """
     if not isinstance(model, nn.Module):
         raise ValueError(f"model is a {type(model).__name__}: it must be a torch.nn.Module.")
@@ -154,7 +154,7 @@ def check_all_optimized(optimizer: Optimizer, model: nn.Module) -> None:
     if not members(optimizer):
         raise ValueError("optimizer is None, so the engine cannot update: give it one, or call engine.backward().")
     held = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
-    left = [name for name, each in model.named_parameters() if each.requires_grad and id(each) not in held]
+    left = [name for name, weight in model.named_parameters() if weight.requires_grad and id(weight) not in held]
     if left:
         warn(
             f"{len(left)} trainable parameters, {left[0]!r} first, are in no group of the optimizer and will not "
@@ -175,7 +175,7 @@ def check_scheduler(scheduler: Any, num_steps: int | None) -> None:
 
 
 def needs_closure(optimizer: Optimizer) -> bool:
-    """Whether its step evaluates the model again, as that of LBFGS does."""
+    """Whether the optimizer's step requires a closure that evaluates the model again, as with LBFGS."""
     closure = inspect.signature(getattr(type(optimizer), "step", optimizer.step)).parameters.get("closure")
     return closure is not None and closure.default is inspect.Parameter.empty
 
@@ -184,8 +184,8 @@ def check_sharded(exchange: object, unknown: Mapping[str, object]) -> None:
     """Raise a ValueError for an option that a model sharded by ``fully_shard`` does not support.
 
     Args:
-        exchange: the value of ``exchange=``.
-        unknown: the unsupported options, by name, with the values that the user gave.
+        exchange: The value of ``exchange=``.
+        unknown: The unsupported options, by name, with the values that the user gave.
     """
     if exchange is not None:
         raise ValueError("fully_shard already synchronizes the ranks of a sharded model: leave exchange out.")
