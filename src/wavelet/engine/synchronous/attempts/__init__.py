@@ -1,1 +1,1 @@
-"""One attempt at a batch: running it, verifying it, undoing it, and what the next one gives up."""
+"""Runs, verifies and undoes an attempt at a batch, and decides which features the next attempt gives up."""

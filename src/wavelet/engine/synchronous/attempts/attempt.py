@@ -1,8 +1,9 @@
-"""One attempt at a batch. It is undone unless it is committed.
+"""One attempt at computing a batch's gradient, as a transaction that is undone unless it is committed.
 
 Undoing restores the gradients, the random state, and the attributes and buffers of the modules. There are two
-exceptions. A gradient that other ranks have got stays, since a `Correction` will cancel it. And a batch that runs as
-in the plain loop adds to the earlier gradients directly, so an error in its backward spoils them, as it does there.
+exceptions. A gradient that other ranks have received stays, since a `Correction` will cancel it. And a batch that runs
+as in the plain loop adds to the earlier gradients directly, so an error in its backward spoils them, as it would
+without Wavelet.
 """
 
 from __future__ import annotations
@@ -33,13 +34,17 @@ class Workspace(NamedTuple):
 
 
 class Attempt:
-    """A context in which a batch runs in one way. ``is_repeated`` says whether an earlier attempt at it has failed.
+    """A context manager in which a batch runs with the features in ``choice``.
+
+    ``request`` gives the gradient's scale, and ``peers`` communicates with the other ranks. ``is_repeated`` says
+    whether an earlier attempt at the batch has failed.
 
     Attributes:
-        gradient: the work; it exists once the context has been entered.
-        has_begun: whether it has been.
-        obstacle: why the batch has run in one wave in spite of its schedule, if it has.
-        was_sent: whether it was refused after other ranks had got its gradient, and they take a correction.
+        gradient: The work that the executor runs. It exists once the context has been entered.
+        has_begun: Whether the context has been entered.
+        obstacle: The reason why the batch ran in one wave although its schedule has more, or None.
+        was_sent: Whether the attempt was refused after other ranks had received its gradient, so that they need a
+            correction.
     """
 
     gradient: BatchGradient
@@ -110,7 +115,7 @@ class Attempt:
             self.request.on_spoiled(error)
 
     def can_be_repeated_after(self, error: Exception) -> bool:
-        """Whether it has left no trace, and has had a feature without which ``error`` might not be raised."""
+        """Whether the attempt has left no trace, and had a feature that may have caused ``error``."""
         if self.gradient.is_spoiled or self.gradient.is_shared:
             return False
         return any(feature.may_have_caused(error) for feature in self.choice.features)

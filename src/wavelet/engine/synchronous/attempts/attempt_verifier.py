@@ -1,4 +1,4 @@
-"""The verifications of all features of one attempt, in their order. Each raises `Refused` if it must be abandoned."""
+"""Runs the verifications of an attempt's features in order. Each raises `Refused` if the attempt must be abandoned."""
 
 from __future__ import annotations
 
@@ -26,17 +26,17 @@ class AttemptVerifier:
     """Verifies an attempt that may have to be repeated, and restores the modules if it is.
 
     Attributes:
-        alarms: the failures that tensors show. Those on a CPU count at once, and those on a GPU are read together.
+        alarms: Failure flags that are held in tensors. CPU flags take effect at once, and GPU flags are read together.
     """
 
     def __init__(self, model: Model, options: Options, choice: BatchChoice) -> None:
         self._model = model
         self._choice = choice
         self._new_program: Refusal | None = None
-        self._leaf_ids: set[int] = set()  # of all forwards so far
+        self._leaf_ids: set[int] = set()  # the graph leaves of all forwards so far
         self._ledger = choice.ledger
         self.alarms = Alarms() if self._ledger is None else self._ledger.alarms
-        has_budget = options.request is not None  # which repeats even a plain forward if that takes a new path
+        has_budget = options.request is not None  # a budget repeats even a plain forward that takes a new path
         self._verification = ForwardVerification(
             model.tree,
             list(model.others.values()),
@@ -57,7 +57,7 @@ class AttemptVerifier:
             yield
 
     def after_forward(self, forward: FinishedForward, result: Result) -> Result:
-        """Verify a forward, and return its result with what that has shown."""
+        """Let each feature verify a forward, and return the result with the features' findings added."""
         for feature in self._choice.features:
             result = feature.after_forward(forward, result, self._verification)
         return result
@@ -72,7 +72,7 @@ class AttemptVerifier:
             require_reached_experts(self._model.tree, graph, self._leaf_ids)
 
     def require_repeatable_loss(self, *, hides_gradients: bool) -> None:
-        """Verify a forward before any check can follow.
+        """Raise `NewProgram` if a forward shows that the loss must be called only once, before a check calls it again.
 
         ``hides_gradients`` says that ``.grad`` is not the plain loop's. After a failure the chooser warns, and keeps
         all batches plain if the options allow that.
@@ -84,18 +84,18 @@ class AttemptVerifier:
             raise NewProgram(Code.LOSS_CHANGED, need.cause)
 
     def require_nothing_to_broadcast(self) -> None:
-        """Verify a forward that has left out DDP several times, which would have sent the buffers in between."""
+        """Raise `Refused` if a forward that bypassed DDP several times changed a buffer, which DDP would broadcast."""
         if name := self._verification.changed_buffer():
             raise Refused(Code.COMMUNICATES, f"the loss calls DDP again after it has changed {name!r}")
 
     def require_audited(self) -> None:
-        """After a forward, verify that an audit has seen all that it has called and kept."""
+        """Verify that an audit has seen all the code that the forward called, and all the values that it kept."""
         self._compare_program()
         for feature in self._choice.features:
             feature.after_program()
 
     def _compare_program(self) -> None:
-        """Raise `NewProgram` if it has called anything that no audit has seen.
+        """Raise `NewProgram` if the forward has called anything that no audit has seen.
 
         A batch that could not be repeated counts all the same, and the next one is audited.
         """
@@ -135,7 +135,8 @@ class AttemptVerifier:
     def _without_collectives(self) -> Iterator[None]:
         """Stop a forward that was checked before its first collective, which no check has seen.
 
-        This rank may repeat the batch, or have other microbatches than the next, so only the plain way may send.
+        This rank may repeat the batch, or split it differently from other ranks, so only a plain forward may
+        communicate.
         """
         may_be_repeated_alone = self._choice.is_verified and has_other_ranks()
         if not may_be_repeated_alone or self._model.sharded_modules():  # FSDP's ranks decide together
@@ -154,7 +155,7 @@ class AttemptVerifier:
             refuse()
 
     def undo(self) -> None:
-        """Restore the modules. Later runs save those outside the model before the loss can touch them."""
+        """Restore the modules, and note the written modules outside the model, so that later runs save them first."""
         for module in self._verification.written_others():
             self._model.note_outside(module)
         self._verification.undo()

@@ -1,4 +1,4 @@
-"""The gradient of one attempt at a batch: the work that the executor runs.
+"""Computes the gradient of one attempt at a batch, as the forwards and backwards that the executor runs.
 
 1. An attempt that may fail sets the earlier gradients aside, so that abandoning it loses only this batch. Any other
    adds to them directly, as the plain loop does.
@@ -48,18 +48,19 @@ _LITTLE_TO_DO = Refusal(Code.NOT_FASTER, "a second wave would have too little to
 
 
 class BatchGradient:
-    """Implements `wavelet.waves.executor.Work`.
+    """The forwards of an attempt, and the steps around its backwards. Implements `wavelet.waves.executor.Work`.
 
     Args:
-        model, options: the engine's.
-        choice, request, peers: of the attempt.
-        is_repeated: whether an earlier attempt at this batch has failed.
+        choice: The microbatches, the schedule and the features of the attempt.
+        request: The factor by which the caller wants the gradient multiplied.
+        peers: The attempt's communication with other ranks.
+        is_repeated: Whether an earlier attempt at this batch has failed.
 
     Attributes:
-        shares: has the loss, the outputs and the factor of the whole batch, after the last forward.
-        direct: whether the gradients of large weights are computed apart from autograd, directly into ``.grad``.
-        is_spoiled: whether a backward has begun to add to the earlier gradients.
-        is_shared: whether other ranks have begun to get the gradient.
+        shares: The microbatches' results. After the last forward it has the whole batch's loss, outputs and factor.
+        direct: Whether the gradients of large weights are computed apart from autograd, directly into ``.grad``.
+        is_spoiled: Whether a backward has begun to add to the earlier gradients.
+        is_shared: Whether other ranks have begun to receive the gradient.
     """
 
     def __init__(
@@ -175,7 +176,7 @@ class BatchGradient:
         self._earlier.merge(self.shares.correction, tensors)
 
     def undo(self) -> None:
-        """Drop what is not complete of the gradient, and restore the modules."""
+        """Drop the gradients that `complete` has not merged yet, and restore the modules."""
         self._earlier.put_back()
         if self._verifier is not None:
             self._verifier.undo()
@@ -222,7 +223,7 @@ class BatchGradient:
         return result
 
     def _reported(self, microbatch: Microbatch, loss: Tensor, weight: float | None) -> float | None:
-        """Return how much a forward says that it counts: its ``"weight"``, or the targets of its cross-entropy."""
+        """Return the weight that a forward reports: its ``"weight"``, or else its number of cross-entropy targets."""
         weighs_microbatches = self._split.weighting == REPORTED
         if weight is not None or not (weighs_microbatches or self._request.counts_targets):
             return weight
@@ -250,7 +251,7 @@ class BatchGradient:
         if graph is None or self._choice.schedule.waves == 1:
             return None
         verdict = self._split.verdict
-        if verdict is not None and verdict.evidence.freezes:  # a backward beside that forward would skip them
+        if verdict is not None and verdict.evidence.freezes:  # a concurrent backward would skip the frozen parameters
             return _FREEZES
         if len(self._split.microbatches) == 1 and not _gains_from_split_backward(graph):
             return _LITTLE_TO_DO
@@ -260,6 +261,6 @@ class BatchGradient:
 def _gains_from_split_backward(graph: Graph) -> bool:
     """Whether most weight gradients are those of large convolutions. Matrix products already use all threads well."""
     weights = find_weight_gradients(graph)
-    of_convolutions = sum(weight.flops() for weight in weights if isinstance(weight, Convolution))
-    is_most = 2 * of_convolutions > sum(weight.flops() for weight in weights)
-    return is_most and cost.is_large(of_convolutions, torch.get_num_threads())
+    convolution_flops = sum(weight.flops() for weight in weights if isinstance(weight, Convolution))
+    is_most = 2 * convolution_flops > sum(weight.flops() for weight in weights)
+    return is_most and cost.is_large(convolution_flops, torch.get_num_threads())

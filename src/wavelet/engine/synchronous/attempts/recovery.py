@@ -1,11 +1,11 @@
-"""What a batch gives up after an error, so that its next attempt can succeed.
+"""Error recovery: decides which features a batch gives up after an error, so that its next attempt can succeed.
 
 | The error | What is given up |
 |---|---|
 | A refusal that names a feature | What that feature's `give_up` says, which is nothing if another check may help |
 | A failed audit | The feature that it names |
-| Data that do not suit some features | Those, for this batch alone |
-| A new program | Nothing; the next attempt is checked and audited first |
+| Data that do not suit some features | Those features, for this batch alone |
+| A forward that calls unaudited code | Nothing; the next attempt is checked and audited first |
 | A fault in Wavelet's own code | Every feature, with a warning |
 | Any other error, while a feature was on | Every feature that may have caused it |
 
@@ -40,8 +40,9 @@ class Recovery:
     """Carries one batch from each attempt to the next. ``standing`` are the refusals of earlier audits.
 
     Attributes:
-        retry: what the batch has given up so far.
-        peers: for its next attempt. Once a gradient has been taken back, that is local.
+        retry: The features that the batch has given up so far.
+        peers: The next attempt's communication with other ranks. It becomes `LocalPeers` once a gradient that was
+            already sent needs a correction.
     """
 
     _is_bounded = False
@@ -103,7 +104,7 @@ class Recovery:
         return None if self._correction is None else self._correction.take()
 
     def _after_audit(self, refusal: Refusal) -> None:
-        """Give up a suspect. The one before it was not at fault, so its reason must not quote the difference."""
+        """Give up the feature that an audit suspects. The previous suspect is cleared, so it gets a neutral reason."""
         if refusal.code is Code.DIFFERENT_RESULT:
             if self._suspect is not None:
                 self.retry.give_up([self._suspect._replace(code=Code.NOT_AUDITED, text=_LEFT_OUT)])
@@ -140,7 +141,7 @@ class Recovery:
         return False
 
     def _give_up_suspects(self, error: Exception, choice: BatchChoice) -> None:
-        """A refusal may say which feature is at fault. Any other error may be due to several."""
+        """Give up the feature that a refusal names, or else every feature that may have caused the error."""
         suspects = [feature for feature in choice.features if feature.may_have_caused(error)]
         named = [feature for feature in suspects if isinstance(error, Refused) and feature.is_named_by(error.refusal)]
         for feature in named[:1] or suspects:

@@ -1,4 +1,4 @@
-"""Restoring the model and the earlier gradients when an attempt at a batch is abandoned, or a state is loaded.
+"""Restores the model and the earlier gradients when an attempt at a batch is abandoned, or a state is loaded.
 
 A snapshot of all modules would cost a small model too much at every batch. So only the first two batches take one, to
 find the attributes that forwards change, such as a count of steps. Later batches save those, and the buffers.
@@ -25,20 +25,20 @@ _WATCHED_BATCHES = 2
 
 
 class Rollback:
-    """Knows the model's buffers, and the plain attributes that its first forwards were seen to change."""
+    """Saves and restores the random state, the buffers, and the plain attributes that the first forwards changed."""
 
     def __init__(self, model: Model, device: Device) -> None:
         self._model = model
         self._device = device
         self._saved_buffers: list[Tensor | None] = []  # kept between batches, so that saving allocates nothing
-        self._counters: dict[int, set[str]] = {}  # their names by the id of their module, since layers come and go
+        self._counters: dict[int, set[str]] = {}  # attribute names by module id, since layers come and go
         self._snapshot: Snapshot | None = None
         self._num_batches = 0
 
     def prepare(self, *, restores_modules: bool) -> Callable[[], None]:
-        """Return what restores the random state and the model as they are now.
+        """Return a function that restores the random state and the model as they are now.
 
-        An attempt that ``restores_modules`` by itself needs no copy of them here.
+        ``restores_modules`` says that the attempt restores the modules by itself, so they need no copy here.
         """
         model = self._model
         random_state = RandomState(self._device)
@@ -71,14 +71,14 @@ class Rollback:
         self._snapshot = None
 
     def state_dict(self) -> dict[str, Any]:
-        """Return what forwards have left in the model."""
+        """Return the buffers, and the plain attributes that forwards change."""
         return {
             "buffers": [None if buffer is None else buffer.detach() for buffer in self._model.buffers.values()],
             "attributes": [(*slot, value) for slot, value in self._counter_values().items() if value is not ABSENT],
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Put that back into the model."""
+        """Restore the result of `state_dict`."""
         self._model.buffers.load(state["buffers"])
         counters = {(index, name): value for index, name, value in state.get("attributes", ())}
         write(counters, self._model.modules)
@@ -101,13 +101,13 @@ class Rollback:
 
 
 class EarlierGradients:
-    """What ``.grad`` held before an attempt. While that is set aside, ``.grad`` is the attempt's alone."""
+    """The values of ``.grad`` from before an attempt, set aside so that ``.grad`` holds only the attempt's gradient."""
 
     def __init__(self) -> None:
         self._aside: dict[int, tuple[Tensor, Tensor | None]] = {}  # by the id of the tensor
 
     def set_aside(self, tensors: Iterable[Tensor]) -> None:
-        """Take the gradients of those tensors that have not been seen yet."""
+        """Take each tensor's ``.grad`` and leave None, unless that tensor's gradient is already set aside."""
         for tensor in tensors:
             if id(tensor) not in self._aside:
                 self._aside[id(tensor)] = tensor, tensor.grad
@@ -150,7 +150,7 @@ class EarlierGradients:
 
 @torch.no_grad()
 def _merge(pairs: Sequence[tuple[Tensor, Tensor | None]], factor: float) -> None:
-    """For each tensor and another gradient of it, make ``.grad`` that gradient plus ``factor`` times itself."""
+    """For each pair ``(tensor, other)``, set ``tensor.grad`` to ``other + factor * tensor.grad``."""
     new = [tensor.grad for tensor, _ in pairs]
     totals = [other for _, other in pairs]
     if not math.isclose(factor, 1.0, rel_tol=1e-9):  # a quotient of equal counts may be off in its last bits

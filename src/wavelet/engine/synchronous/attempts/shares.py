@@ -1,4 +1,4 @@
-"""What the caller wants of a batch's gradient, weighing the microbatches for that, and joining their results.
+"""Weighs the microbatches so that their gradients sum to the batch's scaled gradient, and merges their results.
 
 A backward starts before the later forwards have told their counts. So each microbatch is weighed against an estimate
 of the total, and the sum is corrected once at the end. For example, two microbatches are expected to have equal
@@ -22,18 +22,19 @@ from wavelet.waves.refusal import Code, Refused, Scope
 
 
 class GradientRequest(NamedTuple):
-    """The factor of a batch's gradient.
+    """How the caller wants a batch's gradient to be scaled.
 
     Args:
-        factor: returns what the gradient is multiplied by, given the ``"weight"`` that the loss function returned for
-            the batch and the number of its cross-entropy's targets. Either may be None. It is called after the last
-            forward.
-        estimate: of that factor. If it is right, no further pass over the gradient is needed.
-        multiplier: a further factor, which stays on the GPU.
-        scales_own: whether the factor also applies to what the loss function leaves in ``.grad`` by itself.
-        counts_targets: whether ``factor`` needs the targets of a whole batch too.
-        on_spoiled: called with an error after which ``.grad`` holds a part of this batch's gradient for good.
-        counts_scaled: whether a multiple of a cross-entropy has targets too, as it has in a part of a batch.
+        factor: A function that returns what the gradient is multiplied by, given the ``"weight"`` that the loss
+            function returned for the batch and the number of its cross-entropy's targets. Either may be None. It is
+            called after the last forward.
+        estimate: The expected result of ``factor``. If it is right, no further pass over the gradient is needed.
+        multiplier: A further factor, as a tensor that stays on the GPU.
+        scales_own: Whether the factor also applies to gradients from a backward inside the loss function.
+        counts_targets: Whether ``factor`` needs the number of targets even for a batch that is not split.
+        on_spoiled: A callback for an error that leaves a part of this batch's gradient in ``.grad`` for good.
+        counts_scaled: Whether targets are also counted if the loss is a multiple of a cross-entropy, as they are for a
+            part of a batch.
     """
 
     factor: Callable[[float | None, float | None], float]
@@ -54,14 +55,15 @@ class Shares:
     """The results of an attempt's forwards. The attributes are final after the last one.
 
     Args:
-        split, request: of the attempt.
-        is_averaged_at_once: whether the ranks average each microbatch's gradient, which none can correct afterwards.
+        split: The attempt's microbatches, with their expected shares of the batch.
+        request: The factor by which the caller wants the gradient multiplied.
+        is_averaged_at_once: Whether the ranks average each microbatch's gradient, which rules out a later correction.
 
     Attributes:
-        factor: what the request has asked the batch's gradient to be multiplied by.
-        correction: what the sum of the microbatches' gradients must still be multiplied by.
-        outputs: of the whole batch.
-        results: of each forward.
+        factor: The requested factor of the batch's gradient.
+        correction: The factor that the sum of the microbatches' gradients still lacks.
+        outputs: The merged outputs of the whole batch.
+        results: The result of each forward.
     """
 
     def __init__(self, split: Split, request: GradientRequest, *, is_averaged_at_once: bool) -> None:
