@@ -1,1 +1,1 @@
-"""The audit: an end-to-end comparison of the chosen way through a batch with the plain loop."""
+"""The audit: an end-to-end comparison of a batch's optimized run with the plain loop."""

@@ -1,17 +1,18 @@
-"""Deciding when a batch is audited, and what a mismatch costs.
+"""Decides when a batch is audited against the plain loop, and which feature is turned off after a mismatch.
 
 1. An audit is due at the intervals that the options ask for, once the weights have first moved, after a check has
    passed, and for a batch whose program, data or features are new.
-2. It compares only results. After a mismatch the batch gives up its first feature, and is chosen and audited again.
-3. When it then passes, or has become the plain loop, the feature that went last is at fault. That one stays off for
-   this kind of batch, and the others come back with the next batch, which is audited too.
-4. If it cannot be made, it permits nothing. The fast path waits unless an earlier audit covers the batch, and
-   microbatches rely on their own check. That is repeated, as it is if the audit has room for only one of them.
-5. A large batch's audit takes only a part at the start under a budget, or if only the first update has caused it. So
-   does an evaluation's audit until the first regular one, since most evaluations are short.
+2. Only results are compared. After a mismatch the batch gives up its first feature, and is chosen and audited again.
+3. When the batch then passes, or has no feature left, the feature that went last is at fault. That feature stays off
+   for this kind of batch, and the others come back with the next batch, which is audited too.
+4. An audit that cannot be made permits nothing. The fast path waits unless an earlier audit covers the batch, and
+   microbatches rely on their gradient check. That check is repeated, also if the audit fits only one microbatch.
+5. Only a part of a large batch is audited in the first batches under a budget, or if the first update alone has made
+   the audit due (a *routine* audit). The same holds in an evaluation until its first regular audit, since most
+   evaluations are short.
 6. Under ``audit=None``, skipping is still compared on four samples whenever its check has passed.
 7. Where `real_run` allows it, the real attempt is compared, so that the batch runs twice and not three times.
-8. If a batch raises with some features and runs without them, they wait for the next audit, at growing distances.
+8. If a batch raises with some features and runs without them, those features wait for audits at growing intervals.
 
 For example, a batch has the fast dropout, skipping and two waves, and skipping is wrong. It fails with all three, fails
 without the fast dropout, and passes without skipping. Later batches have the fast dropout and two waves.
@@ -50,23 +51,23 @@ _UNREPEATABLE = NeedForOneCall(
     "Move what changes from call to call out of the loss, and add it to the batch",
 )
 _START = 2
-"""The batches whose audits are brief under a budget, where batches tend to be huge: those around the first update."""
+"""How many batches, around the first update, get a brief audit under a budget, where batches tend to be huge."""
 _FEW_SAMPLES = 4
-"""What is compared under ``audit=None``. A loss may need pairs, or pairs of pairs."""
+"""The number of samples that are compared under ``audit=None``. A loss may need pairs, or pairs of pairs."""
 
 
 class AuditFailed(Refused):
-    """The chosen way may differ from the plain loop. Its feature is the next to do without."""
+    """The optimized run may differ from the plain loop. The refusal names the feature to give up next."""
 
 
 class Auditor(CheckClock):
     """Keeps what the audits of one engine have found, in its ``records``.
 
     Attributes:
-        is_watched: whether the program reads ``engine.checking``, and so keeps side effects from the extra calls.
-        is_comparing_real_run: whether the attempt that is running counts, and is compared all the same.
-        began_with_whole_batch: whether the first choice of the latest audit neither splits nor skips. Later choices
-            do not change it, since they are compared with the same run of the plain loop.
+        is_watched: Whether the user's code reads ``engine.checking``, and so omits side effects in the extra calls.
+        is_comparing_real_run: Whether the running attempt is the real one, and is compared all the same.
+        began_with_whole_batch: Whether the first choice of the latest audit neither splits nor skips. Later choices do
+            not change this flag, since they are compared with the same run of the plain loop.
     """
 
     def __init__(self, workspace: Workspace, device: Device, records: ByKind[AuditRecord] | None = None) -> None:
@@ -82,7 +83,7 @@ class Auditor(CheckClock):
         self.is_watched = True
 
     def commit_if_equal(self, comparison: BatchComparison, real: Attempt) -> Difference | None:
-        """Run and compare a real attempt. Its time is that of a step, and not of an audit."""
+        """Run a real attempt, and commit it if it matches the plain loop. It is timed as a step, not as an audit."""
         self.is_comparing_real_run = True
         try:
             return comparison.commit_if_equal(real)
@@ -100,7 +101,7 @@ class Auditor(CheckClock):
     def comparison_for(
         self, context: BatchContext, first: BatchChoice, request: GradientRequest, max_samples: int | None
     ) -> BatchComparison:
-        """Return what compares the ways through a batch, from the ``first`` one on."""
+        """Return the comparison that serves all choices for a batch, starting with the choice ``first``."""
         self.began_with_whole_batch = first.split.is_whole and not first.skips
         record, is_first = self.records[context.kind], not self.num_checks
         return BatchComparison(self._workspace, self._device, context, record, request, max_samples, is_first=is_first)
@@ -123,9 +124,9 @@ class BatchAudit:
         self._passed: Audit | None = None
         self._tried: set[Feature] = set()  # the features of all of its attempts
         self._remedies: dict[Feature, str] = {}
-        self._traits: tuple[BatchChoice, set[str]] | None = None  # of the data, under the last choice
+        self._traits: tuple[BatchChoice, set[str]] | None = None  # the last choice, and the data's traits under it
         self._has_new_program = False
-        self._may_compare_real_run = not (self._is_off or context.tuning.evaluates)  # which is worth only one try
+        self._may_compare_real_run = not (self._is_off or context.tuning.evaluates)  # this is tried only once
         self._has_asked_for_check = False
         self._obstacle = ""  # why the audit was inconclusive
         self._lacks_room = False  # whether that obstacle is the budget
@@ -139,7 +140,7 @@ class BatchAudit:
         """If a choice must be audited before it runs, run the plain loop and return the attempt to `compare` with it.
 
         Raises:
-            AuditFailed: the audit cannot be made, and a feature needs one.
+            AuditFailed: The audit cannot be made, and a feature needs one.
         """
         self._tried.update(choice.parts())
         if not self._is_audited(choice):
@@ -190,16 +191,17 @@ class BatchAudit:
         return real
 
     def compare(self, choice: BatchChoice, candidate: Attempt) -> None:
-        """Run the `candidate` for a choice.
+        """Run the `candidate` for a choice, and compare its results with the plain loop's.
 
         Raises:
-            AuditFailed: it differs from the plain loop.
-            Exception: whatever it raises.
+            AuditFailed: The candidate differs from the plain loop.
+            Exception: Any error that the candidate raises.
         """
         assert self._comparison is not None
         choice = self._as_compared(choice)
         model = self._context.model
-        # The first audit has compared the program of a routine one, and completing a check includes such samples.
+        # A routine audit need not repeat the first audit's comparison on samples with more padding, and completing a
+        # check includes that comparison.
         needs_more_padding = not (self._is_routine or choice.awaits_whole_batch)
         try:
             with self._auditor.timing(Phase.AUDITING):
@@ -255,7 +257,7 @@ class BatchAudit:
 
     def _is_audited(self, choice: BatchChoice) -> bool:
         tuning = self._context.tuning
-        if choice.is_shortcut or choice.split.is_forced:  # with the latter, the user has accepted another gradient
+        if choice.is_shortcut or choice.split.is_forced:  # by forcing a split, the user has accepted another gradient
             return False
         if self._is_off:
             return any(feature.awaits_comparison() for feature in choice.features)
@@ -274,12 +276,15 @@ class BatchAudit:
         return bool(self._obstacle) or (self._passed is not None and not self._is_routine)
 
     def _audited_program(self, record: AuditRecord) -> Program:
-        """A routine audit may take few samples, so it vouches for no new line. That gets an audit of its own."""
+        """Return where the audit records the code that it sees.
+
+        A routine audit may take few samples, so its record is discarded, and new code gets an audit of its own.
+        """
         return Program() if self._is_routine else record.program
 
     def _is_due(self, record: AuditRecord, choice: BatchChoice) -> bool:
         if record.program.has_grown:
-            self._has_new_program |= self._suspect is None  # a plainer way has lines of its own
+            self._has_new_program |= self._suspect is None  # with fewer features, other lines run anyway
             record.note_new_program()
             record.note_size(parts.MeasuredSize())
             if self._is_routine:
@@ -358,7 +363,10 @@ class BatchAudit:
         self._settle(choice)
 
     def _check_split_again(self, choice: BatchChoice) -> None:
-        """The audit has not compared microbatches, so it would vouch for a loss that has begun to mix samples."""
+        """Have the gradient check repeated after an audit that has not compared microbatches.
+
+        Otherwise the audit would vouch for a loss that has begun to mix samples.
+        """
         verdict = choice.split.verdict
         if verdict is None or choice.split.is_whole or self._is_off or self._is_routine or self._has_asked_for_check:
             return
@@ -368,13 +376,13 @@ class BatchAudit:
             raise AuditAgain
 
     def _refusals_after_errors(self, choice: BatchChoice, retry: Retry) -> list[Refusal]:
-        """Return those of rule 8, given the choice that has run in the end."""
+        """Return refusals of the features with which the batch raised (rule 8), given the choice that finally ran."""
         errors = {refusal.code: refusal for refusal in retry.refusals.values() if refusal not in self.standing}
         error = errors.get(Code.OWN_FAULT) or errors.get(Code.RAISED)
         if error is None:
             return []
         if error.code is Code.RAISED and Feature.TOKENS in self._tried:
-            return []  # the verdict on skipping remembers an error of the loss, as that on splitting does
+            return []  # the verdicts on skipping and on splitting remember an error of the loss themselves
         suspects = self._tried.difference(choice.parts())
         needs_microbatches = choice.room is not None or self._context.tuning.forces_microbatches
         if error.code is Code.RAISED or needs_microbatches:
@@ -411,6 +419,6 @@ class BatchAudit:
 
 
 def _suspect_in(choice: BatchChoice, failed: BatchChoice) -> Feature:
-    """Return the first part of a choice among those that its ``failed`` run makes the most likely to be at fault."""
+    """Return the part of ``choice`` that its ``failed`` run makes most suspect. A tie goes to the earlier part."""
     suspicion = {part: feature.suspicion(part) for feature in failed.features for part in feature.parts()}
     return max(choice.parts(), key=lambda part: suspicion.get(part, 0))

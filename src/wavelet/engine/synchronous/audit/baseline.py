@@ -1,4 +1,4 @@
-"""The plain loop's results for one batch, and how far those of another way may be from them."""
+"""The baseline of an audit: the plain loop's results for one batch, and the tolerance for an optimized run."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Unrepeatable(Inconclusive):
 class Difference(NamedTuple):
     """The largest relative error among the results, the name of that result, and whether it is only rounding.
 
-    ``where`` names the samples, unless they are the batch's own.
+    ``where`` is a phrase for messages that names the compared samples; it is empty for the batch's own samples.
     """
 
     error: float
@@ -56,7 +56,7 @@ class Difference(NamedTuple):
     where: str = ""
 
     def refusal_of(self, suspect: Feature, *, skips: bool) -> Refusal:
-        """Put it into words, given whether the suspect is the one that ``skips``."""
+        """Return a refusal that blames ``suspect``. ``skips`` says whether that feature skips tokens."""
         text = f"an audit has found the {self.name} to differ from the plain loop's by {self.error:.2g} of its size"
         if skips:
             text = f"the {LOSS if self.name == GRADIENT else self.name} depends on the padding: {text}"
@@ -64,7 +64,7 @@ class Difference(NamedTuple):
 
 
 def warn_of_failure(refusal: Refusal, batch_number: int, passed: Audit, remedy: str) -> None:
-    """Say that a feature which earlier batches have used has failed, and which audit has last ``passed``."""
+    """Warn that a feature which earlier batches have used has failed an audit. ``passed`` is the last good audit."""
     message = (
         f"at batch {batch_number}, counting from 0, {refusal.text}. That batch and later ones do without the feature "
         f"{refusal.feature.value!r}."
@@ -78,13 +78,14 @@ class Baseline:
     """Runs the plain loop once, and again where it must measure rounding.
 
     Args:
-        workspace, device, request: as for `run_plainly`.
-        batch, sides_of: the audited samples, and what finds their padding.
-        traces: whether the modules outside the model must still be found.
-        reads_terms: whether the terms of the loss are compared too.
+        request: The factor by which the loss is multiplied before the backward.
+        batch: The audited samples.
+        sides_of: A function that finds the padded fields of a batch.
+        traces: Whether to trace the forward, to find the modules outside the model that the loss uses.
+        reads_terms: Whether the terms of the loss are compared too.
 
     Attributes:
-        batch, reference: the samples, and what the plain loop has computed for them.
+        reference: The plain loop's results for the audited samples.
     """
 
     def __init__(
@@ -123,7 +124,7 @@ class Baseline:
         return all(error <= self._tolerance(name) for name, error in self._errors_of(found).items())
 
     def can_complete_checks(self) -> bool:
-        """Whether it shows as much of the whole batch as a check would, which allows no side effect or autocast."""
+        """Whether the plain run can replace a check's run on the whole batch: it has no side effect or autocast."""
         reference = self.reference
         return reference.terms is not None and reference.conduct.leaves_no_trace and not reference.has_rounded
 
@@ -135,7 +136,7 @@ class Baseline:
         return all(terms is not None and feature.complete_check(terms, results) for feature in waiting)
 
     def paddings(self) -> list[Tensor]:
-        """Return where the batch is padded, for each side."""
+        """Return a padding mask for each group of fields that are padded together."""
         fields = fields_of(self.batch)
         return [side.padding(fields) for side in self._sides_of(self.batch)]
 
@@ -143,19 +144,19 @@ class Baseline:
         return differences(self._workspace.model.module, found, self.reference.outcome, self.paddings())
 
     def _tolerance(self, result: str) -> float:
-        """A metric in 16 bits must not excuse a wrong gradient."""
+        """Return the tolerance of a named result. A metric in 16 bits must not excuse a wrong gradient."""
         reference = self.reference
         has_16_bits = reference.is_loss_rounded or (reference.has_rounded and result not in (GRADIENT, LOSS))
         return tolerance_on(self._workspace.model.device, has_16_bits=has_16_bits)
 
     def _beyond_rounding(self, errors: dict[str, float]) -> dict[str, float]:
-        """Return the errors that other rounding does not explain."""
+        """Return the errors that are larger than running the plain loop with different rounding can explain."""
         rounding = MeasuredRounding(self._repeat, self._measured)
         faults = {}
         doubt: Inconclusive | None = None
         for name, error in errors.items():
             tolerance = self._tolerance(name)
-            # A variable that differs between plain runs, such as a duration, says nothing about this way.
+            # A variable that differs between plain runs, such as a duration, says nothing about the features.
             if name.startswith(STATE) and rounding.difference(name, sign=1) > tolerance:
                 continue
             try:

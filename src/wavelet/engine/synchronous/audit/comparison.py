@@ -1,14 +1,14 @@
-"""Comparing one way through a batch with the plain loop, on as much of the batch as time, memory and disk allow.
+"""Compares a batch's optimized run with the plain loop, on as much of the batch as time, memory and disk allow.
 
 1. Under a budget, the plain loop is measured on a few samples, and then gets as many as fit.
-2. If it runs out of memory or of disk all the same, it gets half as many.
+2. If the plain loop runs out of memory or of disk all the same, it gets half as many samples.
 3. Skipped tokens hold outliers, so that even a maximum over the padding shows. If the loss cannot take those, as a
    logarithm of probabilities cannot, they hold the extremes of the real tokens instead.
 4. A difference above the tolerance still passes if other rounding moves the plain loop's own result about as far.
 5. A moving average or a running sum changes so little in one step that the tolerance would hide a fault. So a kept
    value must also stay exactly the same when the skipped tokens hold other values.
-6. The tolerance would also hide a fault that grows with the padding, if the batch has little. So a way that has passed
-   is compared again on a few samples with far more.
+6. The tolerance would also hide a fault that grows with the padding, if the batch has little. So a run that has passed
+   is compared again on a few samples with far more padding.
 """
 
 from __future__ import annotations
@@ -50,12 +50,14 @@ from wavelet.waves.memory.sizing import most_samples
 from wavelet.waves.refusal import Code, Refused
 
 _COPIES_FOR_KERNEL = 16
-"""Comparing one kernel holds up to so many copies of an activation: in both layouts, from torch, and in float64."""
+"""The most copies of an activation that comparing a kernel holds: in both layouts, from torch, and in float64."""
 _COPIES_OF_FILTERS = 9
-"""It also holds so many times the bytes of a convolution's weight: torch's gradient once, and twice each for the weight
-and for three forms of its gradient in float64."""
+"""The memory that comparing a kernel takes for a convolution's weight, as a multiple of the weight's bytes.
+
+Torch's gradient counts once. The weight and three forms of its gradient are in float64, and count twice each.
+"""
 _SHARE_FOR_KERNEL = 0.5
-"""Of the room that is left for activations. The rest is for those of the few samples that are compared."""
+"""The share of the activations' room that comparing a kernel may take. The rest is for the samples' activations."""
 _NO_ROOM_FOR_KERNELS = "the budget has no room to compare the image kernels with torch's"
 
 
@@ -64,17 +66,17 @@ class AuditAgain(Exception):
 
 
 class BatchComparison:
-    """Compares the ways that are tried for one batch. The plain loop runs once for all, if it can take the whole batch.
+    """Compares each choice for one batch with the plain loop, which runs only once if it can take the whole batch.
 
     Args:
-        workspace, device, context: the engine's, and the batch.
-        record: of its kind, in which it leaves what the next audit need not find out again.
-        request: of the real attempt. Both sides get its loss scale, without which 16-bit gradients may vanish.
-        max_samples: how many there is time for, if not for all.
-        is_first: whether the modules outside the model may still be unknown, since there has been no audit.
+        context: The audited batch.
+        record: The audit record of this kind of batch, which keeps what the next audit need not find out again.
+        request: The real attempt's request. Both runs get its loss scale, without which 16-bit gradients may vanish.
+        max_samples: The number of samples that the audit has time for, or None for all.
+        is_first: Whether this is the first audit, so that the modules outside the model may still be unknown.
 
     Attributes:
-        share: of the samples that the last candidate has.
+        share: The fraction of the batch's samples that the last candidate has.
     """
 
     def __init__(
@@ -118,9 +120,9 @@ class BatchComparison:
         """Run the attempt, and return how it differs from the plain loop.
 
         Raises:
-            Inconclusive: a fault could not be told from rounding, or only a part of the batch cannot be split.
-            AuditAgain: the next candidate will be made in another way.
-            Exception: whatever the attempt raises.
+            Inconclusive: A fault could not be told from rounding, or only a part of the batch cannot be split.
+            AuditAgain: The next candidate will be made in another way.
+            Exception: Any error that the attempt raises.
         """
         assert self._baseline is not None
         awaits_whole_batch = candidate.choice.awaits_whole_batch
@@ -147,19 +149,19 @@ class BatchComparison:
         return choice.for_rerun(Rerun(has_dropout=True, stand_ins=self._stand_ins))
 
     def commit_if_equal(self, real: Attempt) -> Difference | None:
-        """Run such an attempt, and return how it differs from the plain loop. Return None if it was undone."""
+        """Run the real attempt, and return how it differs from the plain loop. Return None if it was undone."""
         assert self._baseline is not None
         return real_run.commit_if_equal(real, self._baseline)
 
     def fault_with_more_padding(self, candidate: Attempt) -> Difference | None:
-        """Return how the way of a candidate fails by rule 6, if it does."""
+        """Compare a candidate's features on samples with more padding (rule 6). Return the fault, or None."""
         assert self._baseline is not None
         context = replace(self._context, batch=self._baseline.batch)
         norm = norm_of(self._baseline.reference.outcome.gradient)
         return fault_with_more_padding(candidate, context, self._device, norm)
 
     def passes_with_more_padding(self, candidate: Attempt) -> bool:
-        """Ask the same where a failure or an error is left for another comparison to meet again, and to explain."""
+        """Whether `fault_with_more_padding` neither finds a fault nor raises. A later comparison explains either."""
         try:
             return self.fault_with_more_padding(candidate) is None
         except Exception:
@@ -172,7 +174,7 @@ class BatchComparison:
 
     @contextmanager
     def _with_more_samples_if_inconclusive(self) -> Iterator[None]:
-        """A loss may refuse a part of its batch, so saving time is no reason to give up."""
+        """Audit again without ``max_samples`` if that was inconclusive: a loss may reject a part of its batch."""
         try:
             yield
         except Inconclusive as error:
@@ -183,7 +185,7 @@ class BatchComparison:
             raise AuditAgain from None
 
     def _run_reference(self, choice: BatchChoice) -> BatchChoice:
-        """Run the plain loop, and return the chosen way for the samples that it has taken."""
+        """Run the plain loop, and return ``choice`` adapted to the samples that the plain loop has taken."""
         with inconclusive_if_it_raises():
             part = self._run_largest_part(choice)
         assert self._baseline is not None
@@ -200,10 +202,10 @@ class BatchComparison:
 
         assert isinstance(self._context.rows, Rows)
         self.share = part.rows.size / self._context.rows.size
-        of_part = parts.choice_for(part, choice, self._context)
-        if of_part is None:
+        part_choice = parts.choice_for(part, choice, self._context)
+        if part_choice is None:
             raise Inconclusive("it is not known how to weigh the microbatches of a part of it")
-        return of_part
+        return part_choice
 
     def _run_candidate(self, candidate: Attempt) -> BatchOutcome:
         assert self._baseline is not None
@@ -224,7 +226,7 @@ class BatchComparison:
             raise
 
     def _require_independent_values(self, candidate: Attempt, found: BatchOutcome) -> None:
-        """Raise `Refused` if rule 5 is broken."""
+        """Raise `Refused` if a kept value changes with the stand-ins of the skipped tokens (rule 5)."""
         if not found.has_stand_ins or not keeps_numbers(found):
             return
 
@@ -266,8 +268,8 @@ class BatchComparison:
             try:
                 size = self._num_fitting(rows, choice, fewest, size)
             except Exception as error:  # the loss may need more samples
-                is_of_loss = not isinstance(error, (Refused, OSError, Inconclusive)) and is_due_to_the_loss(error)
-                if not is_of_loss or 2 * fewest >= rows.size:
+                is_loss_error = not isinstance(error, (Refused, OSError, Inconclusive)) and is_due_to_the_loss(error)
+                if not is_loss_error or 2 * fewest >= rows.size:
                     raise
                 fewest *= 2
                 size = self._num_fitting(rows, choice, fewest, max(fewest, size))
@@ -312,13 +314,13 @@ class BatchComparison:
         baseline = self._baseline_of(part.rows.batch)
         if not _compares_kernels(choice):
             return
-        if is_first:  # the later sizes follow from its measurement
+        if is_first:  # the larger sizes are extrapolated from this first measurement
             _require_room_for_kernels(self._workspace.model, baseline, choice)
         if (of_part := parts.choice_for(part, choice, self._context)) is not None:
             attempt = candidate_for(self._workspace, of_part, self._request, is_trial=True, stand_ins=self._stand_ins)
             assert attempt.choice.ledger is not None
             attempt.choice.ledger.note_measured()
-            with suppress(Exception):  # the comparison will meet it again, and explain it
+            with suppress(Exception):  # the comparison will meet the same error, and explain it
                 run_candidate(attempt, self._device, baseline.reference)
 
     def _run(self, batch: Any) -> None:

@@ -1,4 +1,4 @@
-"""What an audit's plain run does beside computing its results. That decides which other runs the audit can replace."""
+"""The side effects and other behaviour of an audit's plain run, which decide what other runs the audit can replace."""
 
 from __future__ import annotations
 
@@ -13,17 +13,18 @@ from wavelet.waves.checks.module_changes import ModuleChanges
 from wavelet.waves.checks.sandbox import Sandbox
 
 _DIMENSIONS_OF_FEATURES = 3
-"""Samples, tokens and features. The audit compares an output with fewer at its padding too."""
+"""The dimensions of per-token features. The audit compares an output with fewer dimensions at its padding too."""
 
 
 class Conduct(NamedTuple):
-    """Of one forward and backward.
+    """What one plain forward and backward did besides computing their results.
 
     Args:
-        has_dropout: whether any was turned off.
-        needs_sandbox: whether it changes a module, a tensor or a generator of its own, other than the model's buffers.
-        leaves_no_trace: whether it changes nothing at all, not even a variable or the random state.
-        returns_features: whether an output may show the values that stand in for skipped tokens.
+        has_dropout: Whether the run had dropout, which the audit turned off.
+        needs_sandbox: Whether the run changes a module, a tensor or a generator of its own, other than the model's
+            buffers.
+        leaves_no_trace: Whether the run changes nothing at all, not even a variable or the random state.
+        returns_features: Whether an output may show the values that stand in for skipped tokens.
     """
 
     has_dropout: bool
@@ -33,7 +34,7 @@ class Conduct(NamedTuple):
 
 
 def needs_sandbox(model: nn.Module, sandbox: Sandbox, modules: ModuleChanges) -> bool:
-    """Return that field of `Conduct`, for a run that has not been undone yet."""
+    """Compute `Conduct.needs_sandbox` for a run that has not been undone yet."""
     buffers = {storage_id(buffer) for buffer in model.buffers() if has_storage(buffer)}
     if sandbox.has_own_generator or not sandbox.written <= buffers:
         return True

@@ -1,7 +1,7 @@
-"""The part of an audit that compares a way that skips or trims on samples that are mostly padding.
+"""Audits skipping and trimming on samples that are mostly padding, where a dependence on the padding shows best.
 
-Those samples are made up, so only a difference in the results counts against the way. If the loss or a verification
-rejects them, others are tried. The runs teach the engine's verdicts nothing.
+Those samples are made up, so only a difference in the results counts as a fault. If the loss or a verification rejects
+them, other samples are tried. These runs do not change the engine's verdicts.
 """
 
 from __future__ import annotations
@@ -30,16 +30,15 @@ from wavelet.waves.checks.stand_ins import StandIns
 
 
 def fault_with_more_padding(audited: Attempt, context: BatchContext, device: Device, norm: float) -> Difference | None:
-    """Return how an attempt's way differs from the plain loop on such samples, if by more than rounding.
+    """Compare an attempt's features with the plain loop on heavily padded samples. Return the fault, or None.
 
     Args:
-        audited: the attempt, which is compared with the plain loop on real samples.
-        context: of those samples.
-        device: the engine's.
-        norm: of their gradient.
+        audited: The attempt that the audit compares with the plain loop on real samples.
+        context: The context of the real samples.
+        norm: The norm of the real samples' gradient.
 
     Raises:
-        Inconclusive: all such samples were rejected, and the gradient check has relied on this comparison.
+        Inconclusive: All padded samples were rejected, and the gradient check has relied on this comparison.
     """
     choice = audited.choice
     is_owed_to_check = choice.awaits_whole_batch and bool(choice.split.sides)
@@ -82,7 +81,7 @@ def _samples_to_try(choice: BatchChoice, context: BatchContext) -> Iterator[Rows
 
 
 def _few_and_then_all(rows: Rows, sides: Sequence[Side], choice: BatchChoice) -> Iterator[Rows]:
-    """Yield as few as the loss may take, and then all, since it may need them in groups."""
+    """Yield as few padded samples as the loss may take, and then all, since the loss may need samples in groups."""
     few = shortest_with_labels(rows, sides, parts.fewest_samples(choice))
     may_widen = choice.room is None
     yield from with_more_padding(rows, few, sides, may_widen=may_widen)
@@ -108,7 +107,7 @@ def _first_fault(audited: Attempt, rows: Rows, context: BatchContext, device: De
 
 
 def _ways_for(rows: Rows, choice: BatchChoice, context: BatchContext) -> Iterator[BatchChoice]:
-    """Yield the chosen way for these samples. Trimming leaves them little padding, so skipping gets its own run."""
+    """Yield ``choice`` adapted to these samples. Trimming leaves little padding, so skipping gets its own run."""
     way = parts.choice_for(parts.AuditedPart(rows, [list(range(rows.size))], may_overlap=False), choice, context)
     if way is None:
         raise Inconclusive("it is not known how to weigh the samples")

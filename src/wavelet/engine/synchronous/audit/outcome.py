@@ -1,4 +1,4 @@
-"""What one way through a batch has computed, and how far that is from what another has."""
+"""The results of one run of a batch in an audit, and their relative errors against another run's."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ GRADIENT = "gradient"
 LOSS = "loss"
 """Two of the names under which `differences` returns errors."""
 STATE = "value of "
-"""Begins those of the user's variables."""
+"""The prefix of the names under which `differences` returns the errors of the user's variables."""
 
 _SMALL = 1e-2
 """A loss or a statistic may be what is left of larger terms, so below this size differences count absolutely."""
@@ -33,7 +33,7 @@ _TIES = 0.01
 _PIECES = 16
 """A large tensor is compared in so many pieces, so that the temporaries stay small beside it."""
 _MIN_PIECE = 2**12
-"""In elements. Smaller pieces would only take longer."""
+"""The fewest elements in a piece. Smaller pieces would only take longer."""
 
 Kept = Callable[[], Tensor]
 """Returns a tensor, which may be in a file until then."""
@@ -43,14 +43,15 @@ class BatchOutcome(NamedTuple):
     """The results of a forward and a backward.
 
     Args:
-        loss, outputs: of the whole batch.
-        gradient: of the parameters, and of any other tensor that the loss trains, such as an input.
-        buffers: the model's, after the forward.
-        state: the numbers that the forward has left in the user's variables and objects, by their names.
-        attributes: likewise, the values that it has kept on modules; None if they are not to be compared.
-        has_stand_ins: whether any token was skipped, so that made-up values have stood in for it.
-        paddings: those that the forward has skipped, and that the batch does not show.
-        has_image_kernels: whether the forward has used channels-last or the fast convolutions.
+        loss: The loss of the whole batch.
+        outputs: The loss function's other outputs for the whole batch, by name.
+        gradient: The projected gradients of the parameters, and of any other trained tensor, such as an input.
+        buffers: The model's buffers after the forward.
+        state: The numbers that the forward has left in the user's variables and objects, by name.
+        attributes: The values that the forward has kept on modules, by name; None if they are not to be compared.
+        has_stand_ins: Whether any token was skipped, so that made-up values have stood in for it.
+        paddings: The masks of padding that the forward has skipped, and that the batch itself does not show.
+        has_image_kernels: Whether the forward has used channels-last or the fast convolutions.
     """
 
     loss: float
@@ -65,7 +66,7 @@ class BatchOutcome(NamedTuple):
 
     @property
     def is_finite(self) -> bool:
-        """Whether its loss and its gradient are, so that a comparison with it means something."""
+        """Whether the loss and the gradient are finite, so that a comparison with them means something."""
         return math.isfinite(self.loss) and math.isfinite(norm_of(self.gradient))
 
 
@@ -115,7 +116,7 @@ def keeps_numbers(outcome: BatchOutcome) -> bool:
 
 
 def unequal_kept_values(first: BatchOutcome, second: BatchOutcome, paddings: Sequence[Tensor]) -> set[str]:
-    """Return the names of the kept values that differ at all between two runs of one way."""
+    """Return the names of the kept values that differ at all between two runs with the same features."""
     errors = _errors_of_kept_values(first, second, [*paddings, *first.paddings])
     return {name for name, error in errors.items() if error != 0}
 
@@ -127,7 +128,7 @@ def _errors_of_kept_values(found: BatchOutcome, wanted: BatchOutcome, paddings: 
         errors[f"{STATE}{name!r}"] = error / _NOT_AVERAGED
     if found.attributes is not None and wanted.attributes is not None:
         for name in found.attributes.keys() | wanted.attributes.keys():
-            # A later forward may read any part of it, so even its padding counts.
+            # A later forward may read any part of an attribute, so even its padding counts.
             ours, plain = found.attributes.get(name, ()), wanted.attributes.get(name, ())
             errors[f"attribute {name!r}"] = _largest_error(ours, plain, (), has_stand_ins=True) / _NOT_AVERAGED
     return errors
@@ -143,7 +144,7 @@ def _gradient_error(model: nn.Module, found: BatchOutcome, wanted: BatchOutcome)
 
 
 def _numbers_in(output: Any) -> list[Tensor]:
-    """Return its tensors, and one more for its Python numbers and the checksums of its strings."""
+    """Return an output's tensors, plus tensors that hold its Python numbers and the checksums of its strings."""
     leaves = leaves_of(output, 0)
     floats = [leaf for leaf in leaves if isinstance(leaf, float)]
     integers = [leaf % 2**63 for leaf in leaves if isinstance(leaf, int)]
@@ -161,7 +162,10 @@ def _largest_error(
 
 
 def _error(ours: Tensor, plain: Tensor, paddings: Sequence[Tensor], *, has_stand_ins: bool) -> float:
-    """Rounding may change an integer, such as an argmax, altogether. So those count only if stand-ins reach them."""
+    """Return the relative error of a tensor.
+
+    Rounding may change an integer, such as an argmax, altogether. So integers count only if tokens were skipped.
+    """
     is_float = plain.is_floating_point()
     if plain.is_nested or plain.layout != torch.strided:
         return 0.0
@@ -174,7 +178,7 @@ def _error(ours: Tensor, plain: Tensor, paddings: Sequence[Tensor], *, has_stand
     # Skipping may change only the padding of features, such as logits. A caller may well add up any other values.
     if has_stand_ins and not (is_float and ours.dim() == 3):
         padding = None
-    ignores_zeros = padding is None and bool(paddings) and ours.dim() > 1  # which trimming has left
+    ignores_zeros = padding is None and bool(paddings) and ours.dim() > 1  # trimming leaves zeros in outputs
 
     num_pieces = max(1, min(_PIECES, len(plain), plain.numel() // _MIN_PIECE))
     distance = 0.0

@@ -1,8 +1,8 @@
-"""The part of a batch that is audited when there is no room or no time for all of it, and the way in which that runs.
+"""Selects the samples to audit when there is no memory or time for the whole batch, and adapts the choice to them.
 
-A part keeps the features of its batch, and its microbatches are some of the batch's or pieces of them. So whatever
-bounds the memory of the batch bounds that of the part. For example, of microbatches with 4, 4, 6 and 10 samples, a part
-of at most 15 has the first three, and one of at most 6 has three samples from each of the first two.
+Such a part keeps the features of its batch, and its microbatches are some of the batch's or pieces of them. So whatever
+bounds the batch's memory bounds the part's too. For example, of microbatches with 4, 4, 6 and 10 samples, a part of at
+most 15 samples has the first three, and a part of at most 6 has three samples from each of the first two.
 """
 
 from __future__ import annotations
@@ -23,15 +23,21 @@ from wavelet.waves.microbatches.splitter import weighted_split
 _BRIEF_SHARE, _BRIEF_WORK = 0.25, 8e9
 """A brief audit takes a quarter of the samples, or more while their forward takes two cores a tenth of a second."""
 _BRIEF_ELEMENTS = 2**17
-"""Stands for that work where no check has counted it, as with BatchNorm. ResNet-50 has it for about so many inputs."""
+"""The input elements assumed to cost `_BRIEF_WORK` where no check has counted the work, as with BatchNorm.
+
+The value is about right for ResNet-50.
+"""
 _GROUP_SIZES = 1, 2, 3, 4, 6, 8, 12
 """A loss that needs whole batches may take their samples in groups, so a part keeps a divisor that its batch has."""
 
 
 class AuditedPart(NamedTuple):
-    """Some samples of a batch, as a batch of their own, and the positions in that of each microbatch's samples.
+    """The samples of a batch that an audit compares.
 
-    They ``may_overlap`` unless they come in another order than a budget has planned for.
+    Args:
+        rows: The samples, as a batch of their own.
+        groups: The positions in ``rows`` of each microbatch's samples.
+        may_overlap: Whether the microbatches may overlap. False if their order differs from a budget's plan.
     """
 
     rows: Rows
@@ -40,9 +46,14 @@ class AuditedPart(NamedTuple):
 
 
 class MeasuredSize(NamedTuple):
-    """How many samples the plain loop had room for, the fewest that will do, and whether those were all that it wanted.
+    """A measurement of how many samples the plain loop can take under a budget.
 
-    They had ``width`` elements each, and ``room`` bytes together.
+    Args:
+        fitting: The number of samples that fitted.
+        fewest: The fewest samples that an audit needs.
+        were_all: Whether all the wanted samples fitted, so that more might fit too.
+        width: The number of elements per sample.
+        room: The bytes that were available for all samples together.
     """
 
     fitting: int = 0
@@ -93,16 +104,16 @@ def fewest_samples(choice: BatchChoice) -> int:
 
 
 def choice_for(part: AuditedPart, choice: BatchChoice, context: BatchContext) -> BatchChoice | None:
-    """Return the chosen way for a part of its batch; None if it is not known how to weigh its microbatches."""
+    """Adapt ``choice`` to a part of its batch; None if it is not known how to weigh the part's microbatches."""
     split = choice.split
     if split.verdict is None:
         return choice.with_split(split._replace(microbatches=[Microbatch(part.rows.batch, [], {})]))
-    of_part = weighted_split(part.rows, split.verdict, part.groups, context.padding_ids)
-    if of_part is None:
+    part_split = weighted_split(part.rows, split.verdict, part.groups, context.padding_ids)
+    if part_split is None:
         return None
-    if split.keeps_padding and not of_part.is_whole:
-        of_part = of_part.untrimmed(part.rows)
-    count = len(of_part.microbatches)
+    if split.keeps_padding and not part_split.is_whole:
+        part_split = part_split.untrimmed(part.rows)
+    count = len(part_split.microbatches)
     threads = torch.get_num_threads()
     if choice.schedule.name == "layer by layer":
         schedule = schedules.layer_by_layer(count, count, threads, choice.schedule.waves)
@@ -110,7 +121,7 @@ def choice_for(part: AuditedPart, choice: BatchChoice, context: BatchContext) ->
         schedule = schedules.tick_tock(count, threads, choice.schedule.waves, "unchanged")
     else:
         schedule = schedules.serial(count, threads)
-    return choice.with_split(of_part)._replace(schedule=schedule)
+    return choice.with_split(part_split)._replace(schedule=schedule)
 
 
 def _showing_skipped_tokens(context: BatchContext, rows: Rows, groups: list[list[int]]) -> list[list[int]]:

@@ -1,7 +1,8 @@
-"""Comparing a batch's real attempt with the plain loop, so that the audit needs no run of its own in the chosen way.
+"""Compares a batch's real attempt with the plain loop, which saves the audit an optimized run of its own.
 
-That attempt gets the audit's stand-ins but no sandbox, and counts only if it passes outright. Otherwise it is undone,
-and the audit makes its own run after all, which finds out why. So this changes an audit's cost, but not its verdict.
+The real attempt gets the audit's stand-ins but no sandbox, and counts only if it passes outright. Otherwise it is
+undone, and the audit makes its own run after all, to find the cause. So this changes an audit's cost, but not its
+verdict.
 """
 
 from __future__ import annotations
@@ -27,21 +28,22 @@ def can_be_compared(choice: BatchChoice, context: BatchContext, reference: Refer
         return False
     if model.has_only_detachable_hooks():  # the reference has run without them
         return False
-    if has_other_ranks() or model.communicates:  # a collective that they have met cannot be repeated
+    if has_other_ranks() or model.communicates:  # a collective that other ranks have joined cannot be repeated
         return False
     if choice.room is not None:  # a budget has no room for the comparison beside a step
         return False
     if model.device.type != "cpu":  # an assertion about a stand-in would end a GPU's process
         return False
-    if not choice.is_verified and choice.ledger is None:  # its loss gets the batch itself, and may edit that
+    if not choice.is_verified and choice.ledger is None:  # the loss gets no copy of the batch, and may edit it
         return False
-    if context.accumulates and not choice.is_verified:  # it adds to the earlier gradients directly
+    if context.accumulates and not choice.is_verified:  # the attempt adds to the earlier gradients directly
         return False
-    if len(reference.trained) > len(model.parameters):  # only the gradients of those are sure to be kept apart
+    if len(reference.trained) > len(model.parameters):  # only parameters' gradients are sure to be kept apart
         return False
-    if choice.skips and (conduct.returns_features or keeps_numbers(reference.outcome)):  # they would hold outliers
+    # The user would get outputs or kept values that hold outliers.
+    if choice.skips and (conduct.returns_features or keeps_numbers(reference.outcome)):
         return False
-    # A resumed run is audited at other batches than one that goes through, and both must have the same bits.
+    # A resumed run is audited at other batches than an uninterrupted run, and both must be bitwise equal.
     return context.number == 0 or not any(feature.rounds_otherwise_in_audit for feature in choice.features)
 
 
@@ -79,7 +81,7 @@ def _run_and_compare(attempt: Attempt, baseline: Baseline) -> Difference | None:
 
 
 def _at_scale_of_reference(found: BatchOutcome, attempt: Attempt) -> BatchOutcome:
-    """The plain loop has had the estimate of the batch's factor, and the attempt's sum is not corrected yet."""
+    """Rescale an attempt's gradient, which is not corrected yet, to the estimated factor that the plain loop used."""
     shares = attempt.gradient.shares
     scale = shares.correction * (attempt.request.estimate or 1.0) / shares.factor
     return found._replace(gradient={key: scale * values for key, values in found.gradient.items()})

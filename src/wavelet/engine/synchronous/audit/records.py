@@ -1,4 +1,4 @@
-"""What the audits have found about one kind of batch, and whether another batch or its way is new to them.
+"""The audit history of one kind of batch, and the tests of whether a batch differs enough to need a new audit.
 
 The record is saved with the engine.
 """
@@ -32,7 +32,7 @@ _WIDER = 2
 width, as at the end of a sliding window, and this keeps such audits few while the widest batches turn up."""
 _SAMPLED_WEIGHTS = 256
 _SAMPLED_PARAMETERS = 32
-"""So many elements of about so many parameters, counted from the head, show whether the weights have moved."""
+"""The fingerprint of the weights takes this many elements from about this many parameters, counted from the head."""
 
 
 @dataclass
@@ -40,15 +40,15 @@ class AuditRecord(StoredRecord):
     """The audits of one kind of batch.
 
     Args:
-        timing: of the regular audits.
-        refusals: of the features that were at fault, or that wait for an audit.
-        last: the last audit that has passed.
-        program: what the forwards have called.
-        traits: of the data and the ways that were audited since the program last grew.
-        widths: for each field, the most elements per sample in an audited batch.
-        first_weights: their fingerprint at the first audit, until they have moved.
-        size: of the plain loop under a budget. It only saves time, as does the next, so neither is stored.
-        stand_ins: the values at the padding. Not every loss can take outliers.
+        timing: The schedule of the regular audits.
+        refusals: The refusals of the features that were at fault, or that wait for an audit.
+        last: The last audit that has passed.
+        program: The operators and modules that the forwards have called.
+        traits: The properties of the data (see `traits_of`) and the features audited since the program last grew.
+        widths: For each field, the most elements per sample in an audited batch.
+        first_weights: The fingerprint of the weights at the first audit; None once they have changed.
+        size: How many samples the plain loop can take under a budget. This only saves time, so it is not stored.
+        stand_ins: The values to put at skipped tokens, since not every loss can take outliers. Not stored either.
     """
 
     timing: CheckSchedule = field(default_factory=CheckSchedule)
@@ -95,7 +95,7 @@ class AuditRecord(StoredRecord):
         self.stand_ins = stand_ins
 
     def note_new_program(self) -> None:
-        """Have each way and each trait audited again."""
+        """Have each feature and each trait of the data audited again."""
         self.traits.clear()
         self.program.note_audited()
 
@@ -111,7 +111,7 @@ class AuditRecord(StoredRecord):
         self.traits -= {feature.value for feature in features}
 
     def note_inconclusive(self, period: int | None) -> None:
-        """Try again soon, but at growing distances."""
+        """Schedule another audit after ``period`` batches, or for None soon but at growing intervals."""
         if period is None:
             self.timing.postpone(Scope.UNTIL_RETRY)
         else:
@@ -132,7 +132,7 @@ class AuditRecord(StoredRecord):
 
 
 def traits_of(context: BatchContext, choice: BatchChoice) -> set[str]:
-    """Return what is special about a batch's data, as far as it can matter to the chosen way."""
+    """Return what is special about a batch's data, as far as it can matter to the chosen features."""
     traits = {"a whole batch"} if choice.split.is_whole else set()
     if any(len(microbatch.rows) == 1 for microbatch in choice.split.microbatches):
         traits.add("a microbatch of one sample")
@@ -176,7 +176,7 @@ def fingerprint_of_weights(model: Model) -> float:
     if model.device.type != "cpu":  # reading the weights would make the host wait
         return float(sum(map(version_of, model.parameters)))
     trained = [parameter for parameter in model.parameters if parameter.requires_grad]
-    stride = len(trained) // _SAMPLED_PARAMETERS | 1  # an odd one meets both matrices of LoRA
+    stride = len(trained) // _SAMPLED_PARAMETERS | 1  # an odd stride samples both matrices of LoRA
     parts = (part for parameter in trained[::-stride] for part in parts_of(parameter))
     beginnings = [part.flatten()[:_SAMPLED_WEIGHTS] for part in parts if part.is_cpu]
     return float(torch.cat(beginnings).abs().sum(dtype=torch.float64).nan_to_num()) if beginnings else 0.0

@@ -1,6 +1,7 @@
-"""The two sides of an audit. Both run without dropout and without other ranks, and leave all as they have found it.
+"""The two runs that an audit compares: the plain loop (the *reference*) and the optimized attempt (the *candidate*).
 
-A collective is answered with this rank's own values. So under FSDP2 its shard stands in for the others, on both sides.
+Both run without dropout and without other ranks, and restore all state afterwards. A collective is answered with this
+rank's own values. So under FSDP2 this rank's shard stands in for the other shards, in both runs.
 """
 
 from __future__ import annotations
@@ -54,14 +55,14 @@ class Reference(NamedTuple):
     """What the plain loop computes.
 
     Args:
-        outcome: its results.
-        trained: the tensors that may get a gradient, other than those that the forward has made.
-        others: the modules outside the model that the loss has called.
-        has_rounded: whether anything was computed in 16 bits, which may be an output or a buffer.
-        is_loss_rounded: whether that has reached the loss, or a trained tensor has 16 bits.
-        conduct: what else it has done.
-        terms: of its loss, if they were asked for.
-        largest_activation: in bytes.
+        outcome: The loss, the gradient and the other results that are compared.
+        trained: The tensors that may get a gradient, except tensors that the forward has made.
+        others: The modules outside the model that the loss has called.
+        has_rounded: Whether anything was computed in 16 bits, which may be an output or a buffer.
+        is_loss_rounded: Whether a 16-bit value has reached the loss, or a trained tensor has 16 bits.
+        conduct: The run's side effects and other behaviour.
+        terms: The terms of the loss, if they were asked for.
+        largest_activation: The size of the largest saved activation, in bytes.
     """
 
     outcome: BatchOutcome
@@ -84,11 +85,11 @@ def run_plainly(
     reads_terms: bool = False,
     rounding: OtherRounding | None = None,
 ) -> Reference:
-    """Run a batch as the plain loop does, in little memory. If it ``traces``, it finds all modules that it uses.
+    """Run a batch as the plain loop does, in little memory. With ``traces``, find all modules that the loss uses.
 
     Raises:
-        Refused: that could not be undone.
-        OSError: the disk or the host's memory is full.
+        Refused: The run does something that could not be undone.
+        OSError: The disk or the host's memory is full.
     """
     model = workspace.model
     has_budget = workspace.options.request is not None
@@ -121,7 +122,7 @@ def run_plainly(
         graph = Graph(scaled)
         if reaches_back(graph, first_node):  # the backward would free it
             raise Refused(Code.EARLIER_GRAPH, "the loss uses a tensor that was computed with gradients before the call")
-        with without_dispatch_modes():  # which cannot pass on the Python numbers that a graph has saved
+        with without_dispatch_modes():  # a mode cannot pass on the Python numbers that a graph has saved
             terms = read_terms(loss, Graph(loss)) if reads_terms else None
         is_loss_rounded = sandbox.rounds(loss, graph.leaves.values())
         graph = graph.with_leaves(lambda leaf: not sandbox.has_made(leaf))
@@ -135,7 +136,7 @@ def run_plainly(
                 gradient = {}
             else:
                 gradient = projector(model.module, graph)(scaled)
-        # A recomputation may have changed both.
+        # Buffers and attributes are read after the backward, since a recomputation may have changed them.
         buffers = kept(buffers_of(model), results)
         attributes = kept_attributes(state.changes(), results)
         results.require_complete()
@@ -159,15 +160,15 @@ class NotFinite(Refused):
 def candidate_for(
     workspace: Workspace, choice: BatchChoice, request: GradientRequest, *, is_trial: bool, stand_ins: StandIns
 ) -> Attempt:
-    """Return an attempt in the chosen way, of which neither the other ranks nor the earlier gradients get anything."""
+    """Return an attempt with the features of ``choice`` that affects neither other ranks nor the earlier gradients."""
     compared = choice.for_rerun(Rerun(stand_ins=stand_ins, is_trial=is_trial))
     return Attempt(workspace, compared, request, LocalPeers(), is_repeated=True)
 
 
 def run_candidate(attempt: Attempt, device: Device, reference: Reference) -> BatchOutcome:
-    """Run and verify such an attempt, and undo it. It raises whatever the real attempt would."""
+    """Run and verify an attempt from `candidate_for`, and undo it. It raises whatever the real attempt would."""
     with ExitStack() as stack:
-        # The attempt watches the calls of modules itself, and only one can.
+        # The attempt watches the calls of modules itself, and there can be only one watcher.
         isolation = traceless(attempt.workspace, device, reference.others, watches=False)
         sandbox, modules, loss_state = stack.enter_context(isolation)
         sandbox.end_forward()  # the attempt has backwards of its own
@@ -251,7 +252,7 @@ def _trained_in(graph: Graph, model: Model) -> list[Tensor]:
 
 
 def projection_of(trained: Sequence[Tensor]) -> Projection:
-    """Return what is compared of the gradients that these tensors have."""
+    """Return the projections of these tensors' gradients, which are what an audit compares."""
     gradients = ((id(tensor), tensor.grad) for tensor in trained if tensor.grad is not None)
     return {key: projected(getattr(gradient, "to_local", gradient.detach)()) for key, gradient in gradients}
 
@@ -262,7 +263,7 @@ def buffers_of(model: Model) -> Iterator[Tensor]:
 
 
 def reusing_gradients(graph: Graph) -> AbstractContextManager[Any]:
-    """Surround the plain loop's backward, in which that saves one tensor of the logits' size.
+    """Return a context for the plain loop's backward that saves the memory of one tensor of the logits' size.
 
     The backward of a cross-entropy holds the log-probabilities, their gradient and the logits' gradient. Here torch's
     own kernel writes the third over the second. For (1464, 50257) logits that takes 562 MiB instead of 843.
@@ -299,14 +300,14 @@ class _Overwriting(EagerDispatchMode):
 
 
 class WithoutMasks(TorchFunctionMode):
-    """Spares a forward the masks of dropout. It must be made under the saved-tensor hooks with which that starts.
+    """Removes dropout from a forward, so that it saves no masks. Create it under the forward's saved-tensor hooks.
 
     The sandbox turns dropout off below autograd, where torch has already decided to keep a mask, and to compute
     attention without its fused kernel. On long texts those masks and scores are most of what would go to the temporary
     file.
 
     Attributes:
-        has_dropout: whether it has left any out.
+        has_dropout: Whether any dropout was removed.
     """
 
     def __init__(self) -> None:

@@ -1,4 +1,4 @@
-"""Keeping tensors in a temporary file, or in the host's memory if they are on a GPU.
+"""Offloads an audit's tensors to a temporary file, or to the host's memory if they are on a GPU.
 
 A backward reads what a saved tensor's storage holds by then, and autograd does not notice every write in between. A
 GRU, for example, saves its first gate and then computes the second in the same storage. So a storage is moved only once
@@ -38,9 +38,9 @@ from wavelet.waves.memory.available import available_bytes
 MIN_SPILLED_BYTES = 2**16
 """Smaller tensors stay in memory. Together they are a small part, and each costs two system calls."""
 _PART_OF_DISK = 0.5
-"""Of its free space, so that other programs can still write."""
+"""The share of the free disk space that may be used, so that other programs can still write."""
 _PART_OF_HOST = 0.5
-"""Of its free memory. A GPU may have more than its host, and Linux kills a process that takes too much."""
+"""The usable share of the host's free memory. A GPU may have more, and Linux kills a process that takes too much."""
 _IN_MEMORY = ("tmpfs", "ramfs")
 _ON_DISK = "/var/tmp"
 """Linux keeps this folder on a disk even where it has ``/tmp`` in memory."""
@@ -79,14 +79,14 @@ Packed = Tensor | _View
 
 
 class Spill:
-    """One temporary file, which is made at the first write, and a limited part of the host's memory.
+    """Offloads tensors to one temporary file, made at the first write, or to a limited part of the host's memory.
 
     Args:
-        resting: tensors that are in memory anyway, such as weights.
-        may_fill_gpu: whether a tensor stays on its GPU if the host has no room for it.
+        resting: Tensors that stay in memory anyway, such as weights, and so are not offloaded.
+        may_fill_gpu: Whether a tensor stays on its GPU if the host has no room for it.
 
     Attributes:
-        largest: the bytes of the largest tensor that it has taken.
+        largest: The bytes of the largest storage that has been packed.
     """
 
     def __init__(self, resting: Iterable[Tensor] = (), *, may_fill_gpu: bool) -> None:
@@ -102,7 +102,10 @@ class Spill:
         self._unmoved: weakref.WeakValueDictionary[int, _Contents] = weakref.WeakValueDictionary()
 
     def of_activations(self) -> AbstractContextManager[Any]:
-        """Surround a forward. Hooks of the user's own stay in charge, since they may change the values."""
+        """Return a context that offloads the tensors that a forward saves.
+
+        The user's own saved-tensor hooks stay in charge, since they may change the values.
+        """
         if saved_tensor_hooks() is not None:
             return nullcontext()
         return torch.autograd.graph.saved_tensors_hooks(self.pack, self.unpack)
@@ -210,12 +213,12 @@ class Spill:
 
 
 def _tensor_on(storage: UntypedStorage, dtype: torch.dtype, device: torch.device, *geometry: Any) -> Tensor:
-    """Return a tensor with this offset, shape and strides in a storage; without those, all of it."""
+    """Return a tensor on a storage. ``geometry`` is its offset, shape and strides; by default it spans the storage."""
     return torch.empty(0, dtype=dtype, device=device).set_(storage, *geometry)
 
 
 def _close(file: Any) -> None:
-    with suppress(OSError):  # it tries to write again what a full disk has refused
+    with suppress(OSError):  # closing tries to write again what a full disk has refused
         file.close()
 
 
@@ -232,7 +235,7 @@ def _folder_on_disk(usual: str) -> str:
 
 
 def _file_system_of(folder: str, mounts: Path = Path("/proc/self/mounts")) -> str:
-    """Return its type, or an empty string where the system does not tell."""
+    """Return the type of a folder's file system, or an empty string if it is unknown."""
     try:
         lines = mounts.read_text(encoding="utf-8", errors="replace").splitlines()
     except OSError:
