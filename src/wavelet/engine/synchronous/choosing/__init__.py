@@ -1,1 +1,1 @@
-"""Choosing how a batch runs: its microbatches, its fast path and its schedule."""
+"""Chooses how a batch runs: its microbatches, its fast path and its schedule."""

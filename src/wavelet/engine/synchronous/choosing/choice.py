@@ -1,4 +1,4 @@
-"""How one attempt at a batch will run, and the shortcut that spares a small model the time of a closer look."""
+"""The plan for one attempt at a batch, and the shortcuts by which batches with nothing to gain skip the planning."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from wavelet.waves.schedules import Schedule
 from wavelet.waves.turns import Turns
 
 MAX_KINDS = 64
-"""Kinds of batch that are remembered. A batch that carries a unique string would otherwise be checked every time."""
+"""The most kinds of batch that are remembered. Otherwise a batch with a unique string would be checked every time."""
 
 
 def _unwatched(index: int, turns: Turns) -> AbstractContextManager[Watcher]:
@@ -36,7 +36,7 @@ def _unwatched(index: int, turns: Turns) -> AbstractContextManager[Watcher]:
 
 @lru_cache
 def _plain_schedule(threads: int, reason: str) -> Schedule:
-    """It has its reason already, since copying a schedule at every batch would cost a tiny model 1% of its step."""
+    """Return a cached schedule with its reason. Copying one at every batch would cost a tiny model 1% of its step."""
     return replace(schedules.serial(1, threads), reason=reason)
 
 
@@ -44,19 +44,19 @@ class BatchChoice(NamedTuple):
     """The work of one attempt, and its features.
 
     Args:
-        split: its microbatches.
-        schedule: their order.
-        verdict: what is known about batches of its kind, unless nothing needs to be.
-        features: all in which it differs from the plain loop, from the innermost one on.
-        watch: surrounds the forward of each microbatch, and gives the watcher of its backward.
-        prepare: called before each forward.
-        room: the bytes that a budget leaves to an audit's plain loop; None without a budget.
-        program: to which its forwards add what they call, if it is audited.
-        refuses_new_program: whether it must be abandoned, and audited first, if that is anything new.
-        is_shortcut: whether `shortcut` has made it, so that its schedule says all that there is to say.
-        before_call: sees each call of its forward, if that overlaps the backward of another batch.
-        is_bounded: whether it must take no more memory than a budget has measured for it.
-        refusals: why it lacks a part of the fast path or a second wave, where that is not why it is whole.
+        split: The microbatches, or the whole batch.
+        schedule: The order of the forwards and backwards.
+        verdict: The gradient check's verdict on this kind of batch; None if none is needed.
+        features: Everything in which the attempt differs from the plain loop, from the innermost feature on.
+        watch: A function that returns the context for a microbatch's forward, which yields the watcher of its backward.
+        prepare: A function to call before each forward.
+        room: The bytes that a budget leaves to an audit's plain loop; None without a budget.
+        program: The record to which the forwards add the code that they call, if the batch is subject to audits.
+        refuses_new_program: Whether the attempt is abandoned, and audited first, if a forward calls new code.
+        is_shortcut: Whether `shortcut` has made this choice, so that its schedule is already final.
+        before_call: A callback for each operator call in the forward, if the forward overlaps another batch's backward.
+        is_bounded: Whether the attempt must take no more memory than a budget has measured for it.
+        refusals: The reasons against parts of the fast path or a second wave, beyond the reason against splitting.
     """
 
     split: Split
@@ -75,23 +75,23 @@ class BatchChoice(NamedTuple):
 
     @classmethod
     def plain(cls, batch: Any, refusal: Refusal) -> BatchChoice:
-        """Run a batch as the plain loop does."""
+        """Return the choice to run a batch as the plain loop does, for the given reason."""
         return cls(Split.whole(batch, refusal), schedules.serial(1, torch.get_num_threads()))
 
     @classmethod
     def shortcut(cls, batch: Any, refusal: Refusal) -> BatchChoice:
-        """Do the same for a batch to which nothing will be added."""
+        """Like `plain`, for a choice to which no feature or note will be added later."""
         schedule = _plain_schedule(torch.get_num_threads(), refusal.text)
         return cls(Split.whole(batch, refusal), schedule, is_shortcut=True)
 
     @property
     def is_checked_split(self) -> bool:
-        """Whether a check has allowed its microbatches, each of which is then verified."""
+        """Whether a check has allowed the microbatches, each of which is then verified."""
         return self.split.verdict is not None
 
     @property
     def is_overlapped(self) -> bool:
-        """Whether it is one of several whole batches that share one gradient, and are undone together."""
+        """Whether the batch is one of several whole batches that share one gradient, and are undone together."""
         return self.before_call is not None
 
     @property
@@ -101,54 +101,57 @@ class BatchChoice(NamedTuple):
 
     @property
     def changes_forward(self) -> bool:
-        """Whether it does more than to order the backward."""
+        """Whether any feature does more than reorder the backward."""
         return any(feature.changes_forward for feature in self.features)
 
     @property
     def omits_padding(self) -> bool:
-        """Whether it may trim or skip any."""
+        """Whether any feature may trim or skip padding."""
         return any(feature.omits_padding for feature in self.features)
 
     @property
     def awaits_whole_batch(self) -> bool:
-        """Whether a check has left that to the audit, without which it must not run."""
+        """Whether a check has left its comparison of the whole batch to the audit, which must therefore run first."""
         return any(feature.awaits_whole_batch() for feature in self.features)
 
     @property
     def skips(self) -> bool:
-        """Whether it skips tokens."""
+        """Whether any feature skips tokens."""
         return self.skipper is not None
 
     @property
     def skipper(self) -> Feature | None:
-        """The feature that does, and so is at fault if a result depends on what stands in for them."""
+        """The feature that skips tokens, or None. It is at fault if a result depends on the stand-ins."""
         return next((feature.name for feature in self.features if feature.skips), None)
 
     @property
     def ledger(self) -> Ledger | None:
-        """The record of its rewritten operators, if it rewrites any."""
+        """The record of the rewritten operators, or None if the attempt rewrites none."""
         return next((feature.ledger for feature in self.features if feature.ledger is not None), None)
 
     def parts(self) -> list[Feature]:
-        """Return all that it can give up, with those first that others do not need and that gain the least."""
+        """Return what the attempt can give up, starting with the parts that no other needs and that gain the least."""
         return [part for feature in self.features for part in feature.parts()]
 
     def with_split(self, split: Split) -> BatchChoice:
-        """Return the same way for other samples, or for other microbatches of them."""
+        """Return this choice for other samples, or for other microbatches of the same samples."""
         features = (Microbatches.of(split) if type(feature) is Microbatches else feature for feature in self.features)
         return self._replace(split=split, features=tuple(filter(None, features)))
 
     def for_rerun(self, rerun: Rerun) -> BatchChoice:
-        """Return the same way with features that have not run yet."""
+        """Return this choice with fresh copies of its features, for another run of the batch."""
         return self._replace(features=tuple(feature.for_rerun(rerun) for feature in self.features))
 
     def forget_checks(self) -> None:
-        """Have its features checked again, as if for the first time."""
+        """Have the features checked again, as if for the first time."""
         for feature in self.features:
             feature.forget_checks()
 
     def conclude(self, obstacle: Refusal | None, *, awaits_audit: bool) -> Schedule:
-        """Tell the verdicts that the batch has counted, and return how it ran. An ``obstacle`` has left it one wave."""
+        """Tell the verdicts that the batch was committed, and return the schedule in which it really ran.
+
+        ``obstacle`` is the reason why it ran in one wave although more were planned, or None.
+        """
         if self.is_shortcut:
             return self.schedule
         if self.verdict is not None:
@@ -203,7 +206,7 @@ class Shortcuts:
             self._shortcuts[str(context.structure)] = _Shortcut(num_batches, context.elements, refusal)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return plain values."""
+        """Return the shortcuts as plain Python values."""
         return {
             key: (shortcut.batches_left, shortcut.max_elements, refusal_to_state(shortcut.refusal))
             for key, shortcut in self._shortcuts.items()

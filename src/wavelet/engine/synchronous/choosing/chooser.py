@@ -1,4 +1,4 @@
-"""Making the list of features for each batch: its microbatches, its fast path, any of `FEATURES`, and its waves.
+"""Chooses the features of each batch: its microbatches, its fast path, any of `FEATURES`, and its waves.
 
 The decisions come in that order, and each may run a check. None reads a clock: they follow from the model, the batch
 and the number of threads. For example, MiniLM with two threads keeps a batch of shape (32, 48) whole, and skips its
@@ -49,9 +49,9 @@ from wavelet.waves.skipping.verdict import SkipVerdict
 from wavelet.waves.stored import ByKind
 
 FEATURES: list[type[AttemptFeature]] = []
-"""The features that choose themselves. The others depend on each other, so that the `Chooser` weighs them together."""
+"""The features that decide in their own ``choose``. The built-in ones interact, so the `Chooser` weighs them."""
 _EXPLAINED = Feature.SPLIT, Feature.TRIM, Feature.SECOND_WAVE, Feature.TOKENS
-"""The reason of a choice says why one of these is off."""
+"""The features whose absence a choice's reason explains already."""
 
 _NOT_WANTED = Refusal(Code.NOT_WANTED, WHOLE_BY_OPTIONS)
 _ON_GPU = Refusal(Code.SLOWER_ON_GPU, "a GPU keeps batches whole, so that its kernels stay large")
@@ -67,22 +67,23 @@ _TOO_MANY_KINDS = Refusal(
 )
 _DOMINANT_SAMPLE = Refusal(Code.NOT_FASTER, "one sample has most of the work", Feature.SECOND_WAVE)
 _ABOUT_AS_LARGE = 0.8
-"""A last microbatch of at least this part of the one before it ends its forward when that one's backward ends."""
+"""The size ratio of the last two microbatches from which the last forward ends with the backward beside it."""
 
 
 class Chooser:
     """Makes a `BatchChoice` for each batch.
 
     Args:
-        model, device, options, waves: the engine's.
-        verdicts: about splitting, to start from.
-        first: the chooser of another replica of the model, with which this one shares all verdicts instead.
-        is_bounded: whether its choices must fit into a budget that has no room to spare.
+        waves: The engine's number of waves.
+        verdicts: The verdicts on splitting to start from.
+        first: The chooser of another replica of the model. If given, this chooser shares all of its verdicts.
+        is_bounded: Whether the choices must fit into a budget that has no room to spare.
 
     Attributes:
-        verdicts: about splitting, for each kind of batch.
-        splitter, fast_paths: run the checks.
-        passes_ddp_late: whether DDP is called only after the forwards, so that those can be repeated.
+        verdicts: The verdicts on splitting, for each kind of batch.
+        splitter: Runs the gradient check, and splits batches.
+        fast_paths: Runs the check for skipping, and chooses the fast path.
+        passes_ddp_late: Whether DDP is called only after the forwards, so that they can be repeated.
     """
 
     def __init__(
@@ -111,9 +112,9 @@ class Chooser:
         verdicts = first.verdicts if first else verdicts
         self.verdicts: ByKind[Verdict] = ByKind(Verdict) if verdicts is None else verdicts
         self.splitter = Splitter(model.module, options.loss, device, model.others, precision_of_checks(options))
-        of_fast_path = first.fast_paths.verdicts if first else ByKind(SkipVerdict)
+        skip_verdicts = first.fast_paths.verdicts if first else ByKind(SkipVerdict)
         self.fast_paths: FastPaths = FastPaths(
-            model, device, options, of_fast_path, self.verdicts, is_bounded=is_bounded
+            model, device, options, skip_verdicts, self.verdicts, is_bounded=is_bounded
         )
 
         tuning = options.tuning
@@ -125,7 +126,7 @@ class Chooser:
         self.passes_ddp_late = tuning.microbatches == "auto" or has_only_fast_path
 
     def shortcut(self, context: BatchContext) -> BatchChoice | None:
-        """Return the plain loop's way if the batch needs no closer look."""
+        """Return the choice of the plain loop if the batch needs no closer look, or else None."""
         refusal = None
         if self._takes_shortcuts:
             refusal = TOO_SMALL if self.fast_paths.is_tiny(context) else self._plain_like_earlier(context)
@@ -199,7 +200,7 @@ class Chooser:
         """Split a batch as far as that is known to be right, or as the user has asked.
 
         Returns:
-            The split, and the verdict on this kind of batch. That is None if no check of any feature may run.
+            The split, and the verdict on this kind of batch. The verdict is None if no check of any feature may run.
         """
         batch = context.batch
         if self._model.calls_outside_ddp():
@@ -227,7 +228,7 @@ class Chooser:
             assert verdict is not None
             split = self.checked_split(context, verdict, request, retry)
 
-        # A first check may just have shown either of these.
+        # A first check may just have shown that the forward casts the weights, or calls a DDP outside the model.
         if split.verdict is not None and self._model.wrappers and self._casts_weights(split.verdict):
             return Split.whole(batch, _CASTS), verdict
         if self._model.calls_outside_ddp():
@@ -238,7 +239,7 @@ class Chooser:
         return split, verdict
 
     def checked_split(self, context: BatchContext, verdict: Verdict, request: SplitRequest, retry: Retry) -> Split:
-        """Split a batch against which nothing speaks but, perhaps, the gradient check."""
+        """Split a batch if the gradient check and the cost model allow it. The caller rules out other obstacles."""
         assert isinstance(context.rows, Rows)
         # The cost model must know what skipping saves before it chooses.
         if (measured := self.fast_paths.check_if_due(context, retry)) and verdict.evidence.cost is None:
@@ -270,7 +271,7 @@ class Chooser:
         return fast.explained_in(split), fast
 
     def schedule(self, split: Split, verdict: Verdict | None, *, shares_work: bool = True) -> Schedule:
-        """Choose the order; ``shares_work`` says whether weight gradients may wait for the other wave."""
+        """Choose a split's schedule. ``shares_work`` says whether weight gradients may wait for the other wave."""
         count = len(split.microbatches)
         threads = torch.get_num_threads()
         waves = self._num_waves()
@@ -297,7 +298,7 @@ class Chooser:
         return self._with_allowed_threads(schedules.tick_tock(num_batches, torch.get_num_threads(), tail=tail))
 
     def against_checks(self, context: BatchContext) -> Refusal | None:
-        """Return why the batch may have no feature that needs a check, if it may have none."""
+        """Return why the batch may have no feature that needs a check, or None."""
         if refusal := self._model.needs_plain_backward(may_join=self.passes_ddp_late):
             return refusal
         if self._model.is_compiled() and self._options.tuning.microbatches == "auto":
@@ -309,7 +310,7 @@ class Chooser:
         return self._against_repeated_calls()
 
     def counts(self, context: BatchContext, samples: int, targets: float | None) -> dict[str, float]:
-        """Return what a batch's loss may be a mean over; ``targets`` are those of its cross-entropy, if it is one."""
+        """Return the counts that a batch's loss may be a mean over. ``targets`` counts any cross-entropy's targets."""
         counts = {} if targets is None else {REPORTED: targets}
         verdict = self.verdicts.get(context.kind) if self.verdicts else None  # a tiny model never needs the kind
         if verdict is None or not verdict.evidence.weightings:
@@ -342,7 +343,7 @@ class Chooser:
         return None if refusal is None or self.fast_paths.may_gain_by_padding(context) else refusal
 
     def _beside_backward_hooks(self, context: BatchContext, split: Split, retry: Retry) -> FastChoice:
-        """Return the kernels of a convolutional network, which give such hooks what the plain loop does."""
+        """Choose the image kernels for a model with backward hooks, which then see what they see in the plain loop."""
         if split.refusal is None or retry.cause is not None or self._model.calls_outside_ddp():
             return FastChoice()
         if not self._model.has_only_detachable_hooks() or _has_too_many_kinds(context, self.fast_paths.verdicts):
@@ -392,7 +393,7 @@ class Chooser:
         return None if needs_calls else Refusal(Code.CHANGES_STATE, text)
 
     def _warn_if_16_bits_are_slower(self) -> None:
-        """Say so once, and before the first audit, whose plain loop is what takes so long."""
+        """Warn once, before the first audit, whose plain loop is what takes so long in 16 bits."""
         if self._is_cpu and processor.lacks_16_bit_units() and not self._has_warned_of_16_bits:
             self._has_warned_of_16_bits = True
             warn(
@@ -403,7 +404,7 @@ class Chooser:
             )
 
     def _against_splitting(self, request: SplitRequest, verdict: Verdict, retry: Retry) -> Refusal | None:
-        """Return why the batch is not split whatever a check would show, if it is not."""
+        """Return a reason against splitting that holds whatever a check would show, or None."""
         if refusal := retry.refusals.get(Feature.SPLIT):
             return refusal
         if refusal := self._model.batch_norm():
@@ -420,7 +421,7 @@ class Chooser:
 
     def _forced(self, rows: Rows, count: int, whole: Split) -> Split:
         """Split a batch that would stay whole, because the user has asked for ``count`` microbatches."""
-        min_rows = 2 if self._model.batch_norm() else 1  # it raises on one sample
+        min_rows = 2 if self._model.batch_norm() else 1  # BatchNorm raises on one sample
         possible = min(count, rows.size // min_rows)
         if possible < count and self._model.communicates:
             raise ValueError(
@@ -449,7 +450,10 @@ class Chooser:
         return "alone" if self._options.tuning.all_threads and last >= _ABOUT_AS_LARGE * previous else "unchanged"
 
     def _may_split_backward(self, verdict: Verdict | None) -> bool:
-        """Unless large convolutions have most of the work, the first batch leaves an obstacle in the verdict."""
+        """Whether a second wave may compute the weight gradients of a whole batch.
+
+        Unless large convolutions have most of the work, the first batch leaves an obstacle in the verdict.
+        """
         return verdict is not None and verdict.obstacle is None and not self._model.is_mostly_frozen()
 
     def _num_joined(self, split: Split) -> int:
@@ -487,7 +491,7 @@ def _has_too_many_kinds(context: BatchContext, verdicts: ByKind[Any]) -> bool:
 
 
 def _against_second_wave(split: Split, schedule: Schedule, request: SplitRequest, retry: Retry) -> Refusal | None:
-    """Return why a batch runs in one wave although it could have this schedule, if it does."""
+    """Return why a batch must run in one wave instead of in ``schedule``, or None."""
     if refusal := retry.refusals.get(Feature.SECOND_WAVE):
         return refusal
     is_chosen_for_speed = schedule.name == "tick-tock" and request.count is None

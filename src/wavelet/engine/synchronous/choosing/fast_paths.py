@@ -1,4 +1,4 @@
-"""Choosing the parts of the fast path for a batch: skipping, the fast dropout, the chunked loss and fast kernels."""
+"""Chooses the parts of the fast path for a batch: skipping, the fast dropout, the chunked loss and fast kernels."""
 
 from __future__ import annotations
 
@@ -56,9 +56,10 @@ class FastChoice(NamedTuple):
     """A batch's fast path.
 
     Args:
-        path: None if no part is left.
-        refusals: why it lacks each part that suits the model. It is empty if the batch may have no fast path at all.
-        unskipped: why it skips nothing although it was meant to.
+        path: The fast path, or None if no part of it is left.
+        refusals: The reason for each missing part that suits the model. Empty if the batch may have no fast path at
+            all.
+        unskipped: The reason why the batch skips nothing although it was meant to, or None.
     """
 
     path: FastPath | None = None
@@ -95,9 +96,9 @@ class FastPaths:
     """Makes the `FastPath` of each batch. The verdicts ``of_splitting`` say what the gradient check has measured.
 
     Attributes:
-        parts: says which ones suit the model.
-        skipper: runs the checks.
-        verdicts: about the fast path, for each kind of batch.
+        parts: Says which parts of the fast path suit the model.
+        skipper: Runs the check for skipping.
+        verdicts: The verdicts on the fast path, for each kind of batch.
     """
 
     def __init__(
@@ -143,7 +144,7 @@ class FastPaths:
         verdict = self.verdicts.get(context.kind)
         if verdict is None:  # no batch has been offered the fast path
             return False
-        if verdict.forward is None:  # features are not checked until a batch has padded ones
+        if verdict.forward is None:  # float features are not checked until a batch has padding in them
             return not self._model.has_tokens and not verdict.checks.has_run
         if verdict.refusal is not None and verdict.refusal.code is not Code.TOO_LITTLE_TO_SKIP:
             return False
@@ -157,11 +158,11 @@ class FastPaths:
         return has_seen_casts or is_autocast(self._model, self._options) or self._model.has_16_bit_weights
 
     def obstacle(self, context: BatchContext, retry: Retry) -> Refusal | None:
-        """Return why no check could allow this batch to skip, if none could."""
+        """Return a reason against skipping that holds whatever a check would show, or None."""
         return self._against_fast_path(context) or retry.refusals.get(TOKENS)
 
     def cost_of_skipping(self, context: BatchContext, retry: Retry) -> SkippingCost | None:
-        """Return it for the parts that a check has seen at work; None unless that has allowed the batch to skip."""
+        """Return the cost of skipping with the parts that a check has confirmed; None unless the batch may skip."""
         verdict = self.verdicts.get(context.kind)
         if verdict is None or verdict.refusal or self.against_skipping(context) or self.obstacle(context, retry):
             return None
@@ -225,7 +226,7 @@ class FastPaths:
         return FastChoice(path, {**chosen.refusals, **unconfirmed})
 
     def without_skipping(self, context: BatchContext, split: Split, retry: Retry, unskipped: Refusal) -> FastChoice:
-        """Return the fast dropout and the fast kernels alone, for a batch that skips nothing for this reason."""
+        """Return the fast dropout and the fast kernels alone. ``unskipped`` is the reason why nothing is skipped."""
         verdict = self.verdicts[context.kind]
         alone = parts_without_skipping()
         refusals = dict.fromkeys(OF_SKIPPING, unskipped)
@@ -252,7 +253,7 @@ class FastPaths:
         return not self.parts.gains_in_small_forward(cost.most_work(self._model.size, context.elements))
 
     def request(self, context: BatchContext, retry: Retry) -> SkipRequest:
-        """Describe a batch that would skip."""
+        """Return the request with which the `Skipper` checks this batch."""
         path = self._build(context, retry, {}, skips=True).path
         assert path is not None
         return SkipRequest(context.batch, context.rows, self._gain(context), path, context.number)
@@ -299,7 +300,10 @@ class FastPaths:
         skips: bool,
         is_verified: bool = False,
     ) -> FastChoice:
-        """Make a fast path of all parts against which nothing speaks. Each other part keeps its most lasting cause."""
+        """Make a fast path of all parts that are not refused. Each refused part keeps its most lasting reason.
+
+        ``of_batch`` has the refusals that hold for this batch alone.
+        """
         verdict = self.verdicts[context.kind]
         verdict.end_refusals(context.number)
         skips_floats = skips and self._skips_floats(context)
@@ -342,7 +346,11 @@ class FastPaths:
         )
 
     def _skips_floats(self, context: BatchContext) -> bool:
-        """A budget has not measured that, FSDP's ranks would not agree on it, and a failed batch must be repeatable."""
+        """Whether the batch has padded sequences of floats that may be skipped.
+
+        A budget has not measured such skipping, FSDP's ranks would not agree on it, and a failed batch must be
+        repeatable.
+        """
         is_possible = self._is_cpu and not self._is_bounded and not self._model.is_sharded and context.can_repeat
         return is_possible and context.has_padded_floats
 
@@ -356,7 +364,7 @@ class FastPaths:
         return None
 
     def _check_and_weigh(self, context: BatchContext, split: Split, retry: Retry) -> Refusal | None:
-        """Count the batch, after a check if one is due. Return why it does not skip, if it does not."""
+        """Count the batch, after a check if one is due. Return why it does not skip, or None."""
         if not split.needs_skipping:
             return _AS_FAST
         verdict = self.verdicts[context.kind]
@@ -372,7 +380,7 @@ class FastPaths:
         )
 
     def _never_gains_on_gpu(self, context: BatchContext, split: Split, verdict: SkipVerdict) -> Refusal | None:
-        """Return why the GPU's cost model advises against skipping whatever the padding is, if it does."""
+        """Return why the GPU's cost model advises against skipping whatever the padding is, or None."""
         if verdict.workload is None:
             return None
         if not self._is_faster_on_gpu(split, verdict, cost.LEAST_COMPUTED):
@@ -388,7 +396,7 @@ class FastPaths:
     def _has_too_little_padding_for_gpu(
         self, context: BatchContext, split: Split, verdict: SkipVerdict
     ) -> Refusal | None:
-        """Return a refusal if this batch would not gain. That needs its values on the host."""
+        """Return a refusal if this batch would not gain from skipping. This reads the batch's values on the host."""
         if verdict.workload is None:
             return None
         batches = (microbatch.batch for microbatch in split.microbatches)
@@ -408,23 +416,23 @@ class FastPaths:
         )
 
     def _against_kernels_alone(self, context: BatchContext) -> Refusal | None:
-        """Return why a forward that skips nothing is not intercepted at all, if it is not."""
+        """Return why a forward that skips nothing should get no fast kernels either, or None."""
         if not self._is_cpu:
             return ONLY_ON_CPU
-        if self.is_tiny(context):  # which takes no shortcut under a budget
+        if self.is_tiny(context):  # under a budget, a tiny batch takes no shortcut
             return TOO_SMALL
         if not allows_function_mode(self._model.all_modules()):  # and no check would show the difference
             return _TORCHS_ENCODER
         return self._against_fast_path(context)
 
     def _work_of(self, context: BatchContext) -> float:
-        """Return that of a batch's forward, which is infinite unless a check has counted it."""
+        """Return the work of a batch's forward, or infinity if no check has counted it."""
         verdict = self._of_splitting.get(context.kind)
         measured = None if verdict is None else verdict.evidence.cost
         return math.inf if measured is None else measured.per_element * context.elements
 
     def _against_fast_path(self, context: BatchContext) -> Refusal | None:
-        """Return why no operator may be rewritten in this kind of batch, if none may."""
+        """Return why no operator may be rewritten in this kind of batch, or None."""
         if self._model.is_compiled() or any(map(has_compiled_parts, self._model.others.values())):
             return _COMPILED
         verdict = self.verdicts.get(context.kind)

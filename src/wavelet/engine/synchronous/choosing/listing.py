@@ -1,6 +1,6 @@
-"""Listing the optimizations that suit a model, after a batch has run: each is on, or has a cause and a remedy.
+"""Lists the optimizations that suit a model in ``engine.schedule``: each is on, or has a cause and a remedy.
 
-The cause is the first of these that there is:
+The list is made after a batch has run. The cause is the first of these that applies:
 
 1. The optimization's own refusal.
 2. If it was allowed, why it has declined the forward's calls, or else that it has found nothing to do.
@@ -38,7 +38,7 @@ from wavelet.waves.schedules import Optimization, Schedule
 
 _CONVOLUTIONS = nn.Conv1d, nn.Conv2d, nn.Conv3d, nn.ConvTranspose1d, nn.ConvTranspose2d, nn.ConvTranspose3d
 _PASSING = Code.TOO_LITTLE_TO_SKIP, Code.NOT_AUDITED, Code.LOSS_CHANGED, Code.LAZY_PARAMETERS
-"""The next batch may not have such a cause, so an option that was asked for is not warned about."""
+"""Causes that may be gone by the next batch, and so give no warning about an option that the user asked for."""
 
 _NO_WIDE_LAYERS = Refusal(Code.NOT_FASTER, f"the model has fewer than two Conv2d layers with {MIN_CHANNELS} channels")
 _UNSUITABLE = Refusal(Code.NOT_FASTER, "the model has no layer that it would speed up on this processor")
@@ -62,15 +62,15 @@ def described(feature: Feature, refusal: Refusal | None) -> Optimization:
 
 
 def _entry(feature: Feature, refusals: Mapping[Feature, Refusal | None]) -> Optimization:
-    """The fast convolutions need channels-last, so their own option would not be enough."""
-    entry, of_layout = described(feature, refusals[feature]), refusals.get(Feature.CHANNELS_LAST)
-    if feature is Feature.FAST_CONVOLUTIONS and not entry.is_on and of_layout and of_layout.code is Code.NOT_WANTED:
+    """Like `described`, but if channels-last is off, name that option for the fast convolutions, which need it."""
+    entry, layout = described(feature, refusals[feature]), refusals.get(Feature.CHANNELS_LAST)
+    if feature is Feature.FAST_CONVOLUTIONS and not entry.is_on and layout and layout.code is Code.NOT_WANTED:
         return entry._replace(cause="the options leave channels-last off", remedy="Pass channels_last=True.")
     return entry
 
 
 class Listing:
-    """Completes the schedules of one runner, given its `Parts` and its waves. It shares its warnings with ``first``."""
+    """Adds the list of optimizations to a runner's schedules. It repeats no warning of the listing ``first``."""
 
     def __init__(self, parts: Parts, waves: int, first: Listing | None = None) -> None:
         self._parts = parts
@@ -79,7 +79,7 @@ class Listing:
         self._of_shortcuts: dict[tuple[str, int], Schedule] = {}  # by the reason and the number of threads
 
     def complete(self, schedule: Schedule, choice: BatchChoice, context: BatchContext, retry: Retry) -> Schedule:
-        """Return the schedule of a batch with its list. Warn of each option that was asked for in vain, once."""
+        """Return a batch's schedule with its optimizations. Warn once of each requested option that has no effect."""
         key = schedule.reason, torch.get_num_threads()
         if choice.is_shortcut and key in self._of_shortcuts:
             return self._of_shortcuts[key]
@@ -89,7 +89,7 @@ class Listing:
         else:
             refusals = dict(self._around_forward(schedule, choice, context, retry)) | refusals
         schedule = replace(schedule, optimizations=tuple(_entry(feature, refusals) for feature in refusals))
-        if not choice.features and len(self._of_shortcuts) < MAX_KINDS:  # the next batches may follow it unseen
+        if not choice.features and len(self._of_shortcuts) < MAX_KINDS:  # the next batches may take a shortcut
             self._of_shortcuts[key] = replace(schedule, audit=None)
         if self._unwarned:
             self._warn_of_asked(refusals)
@@ -123,8 +123,8 @@ class Listing:
             return _ONE_WAVE
         if choice.split.is_forced:
             return _FORCED
-        of_earlier_batch = None if choice.verdict is None else choice.verdict.obstacle
-        return choice.refusals.get(Feature.SECOND_WAVE) or of_earlier_batch or _WHOLE
+        earlier_obstacle = None if choice.verdict is None else choice.verdict.obstacle
+        return choice.refusals.get(Feature.SECOND_WAVE) or earlier_obstacle or _WHOLE
 
     def _of_fast_path(
         self, schedule: Schedule, choice: BatchChoice, context: BatchContext, retry: Retry

@@ -1,4 +1,4 @@
-"""The parts of the fast path: which of them suit a model, and what speaks against each one.
+"""Decides which parts of the fast path suit a model, and which the options, the device or FSDP2 rule out.
 
 Each part decides for itself. For example, under FSDP2 the shared prefixes are refused, since they may fail on one rank
 alone. That says nothing against the fast attention beside them.
@@ -27,7 +27,10 @@ NOTHING_TO_DO = {
     PACKED_ATTENTION: "no attention has had padded tokens in a form that it can keep packed",
     DROPOUT: "no dropout with a rate above zero has had a large input",
 }
-"""For the parts that are no kernels, and that are listed for any model with tokens. The others are if they run."""
+"""Why each of these parts was idle. They are listed for any model with tokens.
+
+Kernels have such a text of their own, and the remaining parts are listed only if they run.
+"""
 
 _OPTIONS = {TOKENS: "skip", CHUNKS: "chunk_loss", DROPOUT: "fast_dropout", PACKED_ATTENTION: FastAttention.option}
 _READING_VALUES = PREFIXES, FUSED_HEADS, PACKED_ATTENTION
@@ -54,9 +57,8 @@ class Parts:
     """What the options, the model and the device say about each part.
 
     Args:
-        model, tuning: the engine's.
-        is_cpu: whether the model is on one.
-        is_bounded: whether a forward must take no more memory than one that a budget has measured.
+        is_cpu: Whether the model is on a CPU.
+        is_bounded: Whether a forward must take no more memory than a budget has measured for it.
     """
 
     model: Model
@@ -65,7 +67,7 @@ class Parts:
     is_bounded: bool
 
     def refusals(self, *, has_16_bits: bool, skips_floats: bool = False) -> dict[Feature, Refusal | None]:
-        """Return all parts that suit the model, each with what speaks against it whatever a batch's values are."""
+        """Map each part that suits the model to a refusal that holds whatever a batch's values are, or to None."""
         is_sharded = bool(self.model.sharded_modules())
         refusals: dict[Feature, Refusal | None] = {}
         for kernel in KERNELS:

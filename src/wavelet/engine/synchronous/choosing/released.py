@@ -1,4 +1,4 @@
-"""Splitting batches as ``synchronous`` did in state versions 3 and 4, so that such a run continues as it would have."""
+"""Splits batches as ``synchronous`` did in state versions 3 and 4, so that a resumed run continues unchanged."""
 
 from __future__ import annotations
 
@@ -27,12 +27,14 @@ _AS_RELEASED = Refusal(
 
 @dataclass
 class ReleasedSplit:
-    """The last batch of an update is dealt out among the waves that have had none, without a check.
+    """Divides the last batch of an update among the waves that have had no batch, without a check.
 
     Args:
-        count: into how many microbatches.
-        by_targets: whether they count by their cross-entropy's targets, as they did without accumulation.
-        buffers, attributes: counters in the model that advance once per batch, so every microbatch finds the same.
+        count: The number of microbatches.
+        by_targets: Whether microbatches are weighed by their cross-entropy's targets, as they were without
+            accumulation.
+        buffers: The indices of the buffers that advance once per batch, and so are reset before each microbatch.
+        attributes: The plain attributes that are reset before each microbatch, as pairs of module index and name.
     """
 
     count: int
@@ -42,7 +44,7 @@ class ReleasedSplit:
 
     @classmethod
     def of(cls, state: dict[str, Any]) -> ReleasedSplit:
-        """Read it from an engine's state of those versions."""
+        """Read the way of splitting from an engine's state of version 3 or 4."""
         buffers_per_batch, attributes_per_sample = state.get("counts") or ((), ())
         attributes = {(index, name) for index, name, _ in state.get("attributes", ())}
         idle_waves = -state["accumulate"] % state["waves"]
@@ -54,7 +56,7 @@ class ReleasedSplit:
         )
 
     def state_dict(self) -> dict[str, Any]:
-        """Return plain values."""
+        """Return the fields as plain Python values."""
         return {
             "count": self.count,
             "by_targets": self.by_targets,
@@ -68,7 +70,7 @@ class ReleasedSplit:
         return cls(state["count"], state["by_targets"], state["buffers"], state["attributes"])
 
     def choose(self, context: BatchContext) -> BatchChoice:
-        """Choose for a batch."""
+        """Return the microbatches for the last batch of an update, and the plain loop for any other batch."""
         rows = Rows.of(context.batch, None)  # those releases had no split=
         if not context.is_last or isinstance(rows, Refusal):
             return BatchChoice.plain(context.batch, _AS_RELEASED)
@@ -83,7 +85,7 @@ class ReleasedSplit:
         )
 
     def _resetting_counters(self, model: Model) -> Callable[[], None]:
-        """Return what gives the model's counters the values that they have now."""
+        """Return a function that resets the model's counters to their current values."""
         buffers = {
             index: buffer.clone()
             for index, buffer in enumerate(model.buffers.values())

@@ -1,4 +1,4 @@
-"""What a user can do about a refusal. A cause that is not listed means that the optimization would gain nothing."""
+"""Advice for the user on how to enable a refused optimization. A cause without advice means that it would not gain."""
 
 from __future__ import annotations
 
@@ -59,13 +59,13 @@ _BY_FEATURE = {
     Feature.SECOND_WAVE: "Pass waves=2, and give torch at least two threads.",
     Feature.OVERLAP: "",
 }
-"""For the features that the options leave off, and that have no switch of their own."""
+"""The advice for the features that the options leave off, and that have no switch of their own."""
 
 
 def remedy_for(refusal: Refusal) -> str:
-    """Return a sentence, or an empty string if there is nothing to do."""
+    """Return a sentence of advice, or an empty string if the user can do nothing."""
     is_kernel = any(refusal.feature is kernel.feature for kernel in KERNELS)
-    if refusal.code is Code.DIFFERENT_RESULT and is_kernel:  # it sees all samples and all padding
+    if refusal.code is Code.DIFFERENT_RESULT and is_kernel:  # a kernel sees all samples and all padding
         return _OF_KERNEL_THAT_DIFFERS
     if refusal.code is not Code.NOT_WANTED:
         return _BY_CODE.get(refusal.code, "")
