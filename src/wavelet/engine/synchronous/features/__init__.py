@@ -1,1 +1,1 @@
-"""What an attempt can do otherwise than the plain loop. `interface` says what all features have in common."""
+"""Features: the optimizations in which an attempt can differ from the plain loop. `interface` has their base class."""

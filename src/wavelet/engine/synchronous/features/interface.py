@@ -1,7 +1,7 @@
 """The interface of a feature: one way in which an attempt at a batch differs from the plain loop.
 
-An attempt has an ordered list of features, which is empty for the plain loop. An earlier one is nearer to the loss, is
-verified first, and is the first to be given up after a failed audit. Every method has a default.
+An attempt has an ordered list of features, which is empty for the plain loop. An earlier feature is nearer to the loss,
+is verified first, and is the first to be given up after a failed audit. Every method has a default.
 """
 
 from __future__ import annotations
@@ -33,9 +33,10 @@ class FinishedForward:
     """One call of the loss function that has returned.
 
     Args:
-        loss: with its graph.
-        features: all of the attempt's.
-        is_whole, is_last: whether it has had the whole batch, and whether no microbatch follows.
+        loss: The loss, still attached to its autograd graph.
+        features: All features of the attempt.
+        is_whole: Whether the call had the whole batch.
+        is_last: Whether no microbatch follows.
     """
 
     loss: Tensor
@@ -57,10 +58,11 @@ class Rerun(NamedTuple):
     """How another run of an attempt differs from the real one.
 
     Args:
-        has_dropout: False if it is compared with another run.
-        stand_ins, is_trial: as for the `Ledger`.
-        verifies: False if it repeats a failed attempt on purpose, to take its gradient back.
-        is_made_up: whether its samples are, so that it must teach no verdict anything.
+        has_dropout: Whether dropout stays on. False for a run that is compared with another run.
+        stand_ins: The values at skipped tokens in a run that is compared with the plain loop; None in any other run.
+        is_trial: Whether a few samples stand for a batch, so that each optimization is used however little it saves.
+        verifies: Whether the run is verified. False if it repeats a failed attempt in order to cancel its gradient.
+        is_made_up: Whether the samples are made up, so that the run must not change any verdict.
     """
 
     has_dropout: bool = False
@@ -74,19 +76,19 @@ class AttemptFeature:
     """One feature of one attempt. Its methods raise `Refused` if the attempt must be undone.
 
     Attributes:
-        name: under which it is refused, stored and shown in the schedule.
-        verdict_type: of what it keeps about each kind of batch. That is saved with the engine.
-        remedy: ends the warning if it fails an audit after earlier batches have used it.
-        changes_forward: False if it only orders the backward.
-        is_verified: whether it may stop a forward at any point, or fail after the backward.
-        bypasses_ddp: whether its forwards leave DDP out, which then gets only their loss.
-        restores_model: whether undoing the attempt must restore all attributes of the model's modules.
-        splits: whether it calls the loss or a module for a part of the samples at a time.
-        omits_padding: whether it may, so that audits must see each form of padding.
-        skips: whether made-up values stand in for the tokens that it omits.
-        rounds_otherwise_in_audit: whether a run that is compared has other bits than one that is not.
-        ledger: of the operators that it has rewritten, if it has the function mode through which all of them pass.
-        num_checks: how many checks it has run inside the attempt.
+        name: The name under which the feature is refused, stored and shown in the schedule.
+        verdict_type: The class of the feature's record for each kind of batch. The records are saved with the engine.
+        remedy: The advice that ends the warning if the feature fails an audit after earlier batches have used it.
+        changes_forward: Whether the feature does more than reorder the backward.
+        is_verified: Whether the feature may stop a forward at any point, or fail after the backward.
+        bypasses_ddp: Whether the forwards leave out DDP, which then gets only their loss.
+        restores_model: Whether undoing the attempt must restore all attributes of the model's modules.
+        splits: Whether the feature calls the loss or a module for a part of the samples at a time.
+        omits_padding: Whether the feature may omit padding, so that audits must see each form of padding.
+        skips: Whether made-up values stand in for the omitted tokens.
+        rounds_otherwise_in_audit: Whether an audited run rounds differently from a run that is not audited.
+        ledger: The record of the rewritten operators, if this feature has the function mode that rewrites them.
+        num_checks: The number of checks that the feature has run inside the attempt.
     """
 
     name: ClassVar[Feature]
@@ -103,7 +105,7 @@ class AttemptFeature:
     ledger: Ledger | None = None
     num_checks = 0
 
-    # When it applies.
+    # When the feature applies.
 
     @classmethod
     def choose(cls, context: BatchContext, verdict: Any) -> AttemptFeature | None:
@@ -111,7 +113,7 @@ class AttemptFeature:
         return None
 
     def parts(self) -> list[Feature]:
-        """Return what can be given up of it, in that order."""
+        """Return the parts of the feature that can be given up separately, in the order of giving them up."""
         return [self.name]
 
     # What surrounds the forward.
@@ -121,27 +123,27 @@ class AttemptFeature:
         return nullcontext()
 
     def added_operators(self) -> Set[str]:
-        """Return the kinds of autograd node that it adds, which the checks of other features have not seen."""
+        """Return the kinds of autograd node that the feature adds, which other features' checks have not seen."""
         return frozenset()
 
-    # What it verifies.
+    # What the feature verifies.
 
     def after_forward(self, forward: FinishedForward, result: Result, changes: ForwardVerification) -> Result:
-        """Verify a forward before its backward, and return its result. ``changes`` knows what it has written."""
+        """Verify a forward before its backward, and return its result. ``changes`` knows what the forward wrote."""
         return result
 
     def noted_failure(self) -> Refusal | None:
-        """Return a failure that it could not raise, such as one in a backward. It is read after the last of those."""
+        """Return a failure that could not be raised, as in a backward. This is called after the last backward."""
         return None
 
-    # What it needs of an audit.
+    # What the feature needs from an audit.
 
     def for_rerun(self, rerun: Rerun) -> AttemptFeature:
         """Return the same feature for another run of the batch."""
         return copy(self)
 
     def program(self) -> Set[str]:
-        """Name what it has done in the forwards so far. A batch that adds a name is audited before it counts."""
+        """Name what the feature has done in the forwards so far. A new name has the batch audited before it counts."""
         return frozenset()
 
     def after_program(self) -> None:
@@ -152,47 +154,54 @@ class AttemptFeature:
         return self.parts()
 
     def awaits_comparison(self) -> bool:
-        """Whether it must be compared with the plain loop on a few samples even if audits are off."""
+        """Whether the feature must be compared with the plain loop on a few samples even if audits are off."""
         return False
 
     def awaits_whole_batch(self) -> bool:
-        """Whether its check has left the whole batch to the audit. Without `complete_check` it is chosen anew."""
+        """Whether the feature's check has left its comparison of the whole batch to the audit.
+
+        Unless `complete_check` then passes, the batch's features are chosen anew.
+        """
         return False
 
     def complete_check(self, terms: Terms, results: Sequence[Result]) -> bool:
-        """Return whether it passes, given the terms of the plain loss, and its forwards with the same gradient."""
+        """Finish a check that `awaits_whole_batch`, and return whether it passes.
+
+        ``terms`` are the terms of the plain loop's loss. ``results`` come from the forwards of an attempt whose
+        gradient has matched the plain loop's.
+        """
         return True
 
     def wrong_results(self) -> dict[str, float]:
-        """Return by their names the errors of those results of its run that it has compared itself, and found wrong."""
+        """Return, by name, the errors of the results that the feature has compared itself and found wrong."""
         return {}
 
     def suspicion(self, part: Feature) -> int:
-        """After its run has failed an audit, rank a part: above 0 it is likely at fault, and below 0 unlikely."""
+        """After a failed audit, rank one of the `parts`: above 0 it is likely at fault, and below 0 unlikely."""
         return 0
 
     def note_audited(self, *, has_all_features: bool) -> None:
-        """Note that its run has passed an audit, perhaps only after the batch has given something up."""
+        """Note a passed audit. ``has_all_features`` is False if a mismatch has first cost the batch a feature."""
 
-    # What it learns from the outcome.
+    # What the feature learns from the outcome.
 
     def checked_at(self) -> int | None:
-        """Return the batch at which a check of its own has last passed. That batch is audited too."""
+        """Return the number of the batch at which the feature's own check last passed. That batch is audited too."""
         return None
 
     def forget_checks(self) -> None:
-        """Have that check run again as if for the first time, since the forward runs new code."""
+        """Have the feature's check run again as if for the first time, since the forward runs new code."""
 
     def may_have_caused(self, error: Exception) -> bool:
-        """Whether the batch might not raise an error without it."""
+        """Whether the batch might not raise ``error`` without this feature."""
         return True
 
     def is_named_by(self, refusal: Refusal) -> bool:
-        """Whether a refusal blames it, and so none of the later features."""
+        """Whether a refusal blames this feature, and so none of the later features."""
         return refusal.feature in self.parts()
 
     def give_up(self, error: Exception, retry: Retry) -> None:
-        """Say what the next attempt does without."""
+        """Record in ``retry`` what the next attempt must do without after ``error``."""
         retry.give_up([refusal_for(error, "the loss").of(self.name)])
 
     def conclude(self, schedule: Schedule, elements: int) -> Schedule:
@@ -204,7 +213,7 @@ class AttemptFeature:
 
 
 class PlannedFeature(AttemptFeature):
-    """One that the schedule or a budget's plan carries out. It is listed so that an audit can give it up."""
+    """A feature that the schedule or a budget's plan carries out. It is listed so that an audit can give it up."""
 
     is_verified = False
     restores_model = False

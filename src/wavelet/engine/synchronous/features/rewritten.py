@@ -20,7 +20,10 @@ from wavelet.waves.skipping.fast_path import FastPath
 
 
 class RewrittenOperators(AttemptFeature):
-    """The forward runs under a fast ``path``. Skipping needs verification, and kernels alone only beside ranks."""
+    """Runs the forward under a `FastPath`.
+
+    Skipping is always verified. Kernels without skipping are verified only under DDP or FSDP2, or in an evaluation.
+    """
 
     name = Feature.TOKENS
     remedy = "To compute all tokens from the start, pass skip=False."
@@ -52,7 +55,7 @@ class RewrittenOperators(AttemptFeature):
             if self.path.evaluates:  # the kernels' rounding must not reach what an engine trains with
                 self._require_same_tensors(changes)
             return result
-        if forward.is_whole:  # microbatches are held to more by their own feature
+        if forward.is_whole:  # the Microbatches feature has stricter tests of its own
             with self.path.verifying():
                 self._require_same_tensors(changes)
                 if not self.path.sharded:  # FSDP assigns by itself
@@ -76,7 +79,7 @@ class RewrittenOperators(AttemptFeature):
 
     def program(self) -> Set[str]:
         used = {part.value for part in self.ledger.used}
-        if self.ledger.has_padding:  # the loss may have made it, so that the batch shows none
+        if self.ledger.has_padding:  # the loss may have added the padding, so that the batch shows none
             used.add("skipped padding")
         used.update(f"a value kept in {place!r}" for place in self.ledger.kept_in)
         used.update(*self.ledger.padding_uses.values())
@@ -86,7 +89,7 @@ class RewrittenOperators(AttemptFeature):
         self.path.require_compared_values()
 
     def unchecked_parts(self) -> list[Feature]:
-        """The other parts need skipping, and so go with it."""
+        """Return skipping and the parts that run without it. The other parts are given up together with skipping."""
         unchecked = {Feature.TOKENS, *parts_without_skipping()}
         return sorted(unchecked.intersection(self.path.parts))
 
@@ -102,7 +105,7 @@ class RewrittenOperators(AttemptFeature):
             return -1
         if part in self.ledger.wrong_results:
             return 2
-        # The fast convolutions go before their layout, which would take them with it.
+        # Suspect the fast convolutions before channels-last, since giving up the layout would drop both.
         return 1 if part is Feature.FAST_CONVOLUTIONS else 0
 
     def note_audited(self, *, has_all_features: bool) -> None:
