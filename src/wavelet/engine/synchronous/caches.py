@@ -1,4 +1,4 @@
-"""Key-value caches of a module whose forward is repeated, and so must not write to them twice.
+"""Copies and drops the key-value caches of a recomputed module, so that its forward does not write to them twice.
 
 Each run gets a copy of the cache as it was. What the first run has written is dropped, since it would take more memory
 than the module's input. Anything that reads it after all raises, and the batch is repeated with its caches.
@@ -20,7 +20,7 @@ from wavelet.waves.skipping.deferred import Lazy
 
 
 class Dropped(Lazy):
-    """Has the shape of an entry that was dropped, from which a cache tells its length."""
+    """A placeholder for a dropped cache entry. It keeps the entry's shape, from which a cache tells its length."""
 
     def value(self) -> Tensor:
         raise Refused(

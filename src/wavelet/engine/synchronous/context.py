@@ -1,4 +1,4 @@
-"""What is known about one batch before it runs. It is computed once, and passed down to all that decide or run it."""
+"""The facts about one batch that are known before it runs, computed once for all code that plans or runs it."""
 
 from __future__ import annotations
 
@@ -20,19 +20,18 @@ from wavelet.waves.refusal import Refusal
 
 @dataclass
 class BatchContext:
-    """One batch, and its place in the training. The properties are computed at their first use, if there is one.
+    """One batch, and its place in the training. The properties are computed lazily.
 
     Args:
-        batch: as the user gave it.
-        model, tuning: the engine's.
-        number: of the batch, counting from 0.
-        is_last: whether an update follows it.
-        accumulates: whether memory must be left for the gradient of earlier batches.
-        fuses_update: whether the engine makes the optimizer step, with a fused kernel where it can.
-        can_repeat: whether it can be repeated, or its gradient corrected, after its last backward.
-        overlapped_bytes: how much the ranks can send during that backward.
-        weighs_ranks: whether the ranks are weighed by what their losses are means over.
-        num_overlapping: how many batches of its update may overlap if they stay whole.
+        batch: The batch as the user gave it.
+        number: The batch's number, counted from 0.
+        is_last: Whether an update follows the batch.
+        accumulates: Whether memory must be left for the gradient of earlier batches.
+        fuses_update: Whether the engine makes the optimizer step, with a fused kernel where it can.
+        can_repeat: Whether the batch can be repeated, or its gradient corrected, after its last backward.
+        overlapped_bytes: The bytes that the ranks can send during the last backward.
+        weighs_ranks: Whether the ranks are weighed by the counts that their losses are means over.
+        num_overlapping: The number of batches of this update that may overlap if they stay whole.
     """
 
     batch: Any
@@ -49,28 +48,28 @@ class BatchContext:
 
     @cached_property
     def elements(self) -> int:
-        """The number of elements in its tensors."""
+        """The number of elements in the batch's tensors."""
         return elements_of(self.batch)
 
     @cached_property
     def structure(self) -> int:
-        """A checksum of what it consists of, apart from sizes and values."""
+        """A checksum of the batch's structure, which ignores sizes and values."""
         return structure_of(self.batch)
 
     @cached_property
     def kind(self) -> str:
-        """What a check of it is valid for: its structure, and the modes of the model, which must be refreshed."""
+        """The key of this kind of batch: its structure and the model's modes. Call `Model.refresh` first."""
         return f"{self.structure:08x}{self.model.modes():08x}"
 
     @cached_property
     def rows(self) -> Rows | Refusal:
-        """Its samples, or why they cannot be told apart."""
+        """The batch's samples, or why they cannot be told apart."""
         return Rows.of(self.batch, self.tuning.split)
 
     @cached_property
     def has_padded_floats(self) -> bool:
         """Whether a mask or lengths show padding in a sequence of floats."""
-        has_floats = any(map(is_readable_sequence, fields_of(self.batch).values()))  # which is far quicker to tell
+        has_floats = any(map(is_readable_sequence, fields_of(self.batch).values()))  # a far cheaper test
         return has_floats and bool(self.padding.features)
 
     @cached_property
@@ -80,12 +79,12 @@ class BatchContext:
 
     @cached_property
     def sides(self) -> list[Side]:
-        """The groups of its fields that are padded together."""
+        """The groups of the batch's fields that are padded together."""
         return find_sides(self.batch, self.padding_ids)
 
     @cached_property
     def padding(self) -> Padding:
-        """Its real tokens."""
+        """Which of the batch's tokens are real, and which are padding."""
         return Padding(self.batch, self.sides_of, evaluates=self.tuning.evaluates)
 
     def sides_of(self, samples: Any) -> list[Side]:

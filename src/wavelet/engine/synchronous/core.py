@@ -1,4 +1,4 @@
-"""What the calls of a synchronous engine share: its parts, its count of batches, and whether it is still usable."""
+"""The state that a synchronous engine's calls share: its components, its batch count, and whether it is usable."""
 
 from __future__ import annotations
 
@@ -37,12 +37,14 @@ if TYPE_CHECKING:
 
 
 class EngineCore:
-    """Builds the parts, guards each call, and describes each batch to the `Runner`.
+    """Builds the engine's components, guards each call, and describes each batch to the `Runner`.
 
     Attributes:
-        ranks, sharding: the other ranks, under an exchange or under FSDP2.
-        hooks: removes at the end what the engine has registered on the optimizer.
-        has_stepped, uses_backward: which of the two calls the user's loop has made.
+        ranks: The synchronization with other ranks under an exchange, or None.
+        sharding: The coordination with other ranks under FSDP2, or None.
+        hooks: The stack that removes the engine's hooks from the optimizer when the engine ends.
+        has_stepped: Whether the user's loop has called ``step``.
+        uses_backward: Whether the user's loop has called ``backward``.
     """
 
     def __init__(self, model: nn.Module, optimizer: Optimizer, options: Options, waves: int) -> None:
@@ -65,11 +67,12 @@ class EngineCore:
         if options.exchange is not None:
             check_inside_model(optimizer, model)
         self.exchange = meet_ranks(options, model, optimizer, self.model.device, waves)
-        # Only skipping and trimming fail after the backward. It is the same on all ranks, since it costs a collective.
+        # Only skipping and trimming fail after the backward. All ranks must reach the same answer here, since allowing
+        # for corrections costs a collective.
         has_sequences = self.model.has_tokens or any(map(takes_mask, self.model.modules))
         self._may_need_corrections = has_sequences and self.model.device.type in ("cpu", "cuda")
         if options.exchange is not None:
-            from wavelet.engine.synchronous.ranks import rank_sync  # one rank does not load this, nor the next
+            from wavelet.engine.synchronous.ranks import rank_sync  # a single rank loads neither this nor sharded
 
             self.ranks = rank_sync.RankSync(
                 self.exchange,
@@ -112,7 +115,7 @@ class EngineCore:
             self.ranks.check()
 
     def check_open(self) -> None:
-        """Also raise if it is closed."""
+        """Raise if the engine is closed, or if it or another rank has failed."""
         self.check()
         if self.is_closed:
             raise RuntimeError("this engine is closed: make a new one, or use drain() where training goes on later.")
@@ -140,7 +143,7 @@ class EngineCore:
         return host_copies(tensors_in(batch)) if self.model.device.type == "cuda" else nullcontext()
 
     def context(self, batch: Any, *, is_last: bool, accumulates: bool, sends: bool, overlap: int = 1) -> BatchContext:
-        """Describe the next batch, during which the ranks reduce the gradient if it ``sends``.
+        """Return the context of the next batch. ``sends`` says whether the ranks reduce the gradient during it.
 
         ``overlap`` is the number of batches in its update that may overlap.
         """
@@ -165,7 +168,10 @@ class EngineCore:
         )
 
     def _can_correct(self) -> bool:
-        """DDP may enter `Join` at any time, and a rank that has joined would not match the further collective."""
+        """Whether a gradient that other ranks have received can still be corrected.
+
+        DDP may enter `Join` at any time, and a rank that has joined would not match the correction's collective.
+        """
         return self._may_need_corrections and (self.ranks is not None or self.model.has_plain_ddp())
 
     def peers(self, context: BatchContext, on_begin: Callable[[], None] | None, *, sends: bool) -> Peers:
@@ -203,7 +209,7 @@ class EngineCore:
         self.has_stepped = True
 
     def note_backward(self) -> None:
-        """Note that the user's loop makes them."""
+        """Note that the user's loop makes the updates."""
         self.uses_backward = True
         if self.has_stepped:  # the user will hold this gradient, and could not resize a spare one
             self.updater.drop_spare_gradients()

@@ -1,4 +1,4 @@
-"""Noticing other threads and processes that keep two calls of the loss from starting in the same state.
+"""Detects other threads and processes that keep two calls of the loss from starting in the same state.
 
 Checks and audits then compare results that cannot be equal, which is the fault of neither the loss nor a feature.
 """
@@ -28,7 +28,7 @@ class Interference:
 
     def __init__(self) -> None:
         self._watching: ExitStack | None = None
-        self._shared_weights: list[tuple[Tensor, Tensor]] = []  # the beginning of each, with a copy
+        self._shared_weights: list[tuple[Tensor, Tensor]] = []  # the first elements of each weight, and their copy
 
     def begin(self, parameters: Sequence[Tensor]) -> None:
         """Start to watch, unless an earlier attempt at this batch has."""

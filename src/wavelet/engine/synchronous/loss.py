@@ -1,4 +1,4 @@
-"""Calling the user's loss function as the options say."""
+"""Calls the user's loss function with the device, compilation and autocast that the options ask for."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The user's model: its tensors, its device, and what about it keeps a batch whole."""
+"""The engine's view of the user's model: its tensors, its device, and the properties that rule out splitting."""
 
 from __future__ import annotations
 
@@ -37,22 +37,22 @@ _COPIES_IF_TRAINED = 4
 
 
 class Model:
-    """Lists that are slow to make for every batch of a tiny model. `refresh` makes them again.
+    """Wraps the user's model, and caches the lists that are too slow to make for every batch. `refresh` renews them.
 
     Attributes:
-        tree: its modules and tensors.
-        parameters: the model's, followed by those that only the optimizer has.
-        ever_trained: the ids of those that have required a gradient at some time.
-        wrappers: the DDP modules in it.
-        size: the number of elements in all parameters.
-        has_tokens: whether it has an embedding table.
-        has_16_bit_weights: whether any parameter is in bfloat16 or float16.
-        others: the modules outside it that checks have seen the loss call, by their ids.
-        need_for_one_call: why the loss must run once for each batch, if an audit or a forward has shown that.
-        interference: watches each batch for other threads and processes that give such a reason.
+        tree: The model's modules and tensors.
+        parameters: The model's parameters, followed by the parameters that only the optimizer has.
+        ever_trained: The ids of the parameters that have required a gradient at some time.
+        wrappers: The DDP modules in the model.
+        size: The number of elements in all parameters.
+        has_tokens: Whether the model has an embedding table.
+        has_16_bit_weights: Whether any parameter is in bfloat16 or float16.
+        others: The modules outside the model that checks have seen the loss call, by their ids.
+        need_for_one_call: The reason why the loss must run only once per batch, if an audit or a forward has found one.
+        interference: Watches each batch for other threads and processes that keep the loss from being repeated.
 
     Raises:
-        ValueError: the engine ``trains``, and no parameter requires a gradient.
+        ValueError: ``trains`` is set, and no parameter requires a gradient.
     """
 
     def __init__(self, module: nn.Module, optimizer: Optimizer, *, compile: bool, trains: bool = True) -> None:
@@ -86,7 +86,7 @@ class Model:
         return self.is_sharded and not self._is_gathered
 
     def refresh(self) -> None:
-        """Follow what the user has added or replaced."""
+        """Renew the cached lists, since the user may have added or replaced modules and parameters."""
         if self._is_gathering:
             reshard(self.module)  # after an evaluation it still shows the gathered parameters
         self.tree.update()
@@ -113,12 +113,12 @@ class Model:
         return self.is_lazy or self._optimized != self._optimized_ids()
 
     def all_modules(self) -> list[nn.Module]:
-        """Return those of the model, and those outside it that the loss is known to call."""
+        """Return the model's modules, and the modules outside it that the loss is known to call."""
         outside = (module for outermost in self.others.values() for module in outermost.modules())
         return [*self.modules, *outside]
 
     def above_embeddings(self) -> list[nn.Module]:
-        """Return those of `all_modules` that have an embedding table, at any depth."""
+        """Return the modules among `all_modules` that contain an embedding table, at any depth."""
         outside = (module for other in self.others.values() for module in ModuleTree(other).above_embeddings())
         return [*self.tree.above_embeddings(), *outside]
 
@@ -131,7 +131,7 @@ class Model:
         self.need_for_one_call = need
 
     def note_interference(self, *, replays_dropout: bool = False) -> bool:
-        """Do the same if another thread or process has interfered with this batch. Return whether that is new."""
+        """Set `need_for_one_call` if another thread or process has interfered. Return whether it was newly set."""
         if self.need_for_one_call is not None:
             return False
         self.need_for_one_call = self.interference.cause(replays_dropout=replays_dropout)
@@ -168,7 +168,7 @@ class Model:
         return self._compiled is not None or self._has_compiled_parts
 
     def has_plain_ddp(self) -> bool:
-        """Whether one DDP module synchronizes it, and can be passed after the forward."""
+        """Whether one ordinary DDP module synchronizes the model, so that DDP can be called after the forward."""
         return not self.is_sharded and len(self.wrappers) == 1 and is_plain_ddp(self.wrappers[0])
 
     def calls_outside_ddp(self) -> bool:
@@ -186,7 +186,7 @@ class Model:
         return self.needs_own_backward()
 
     def needs_own_backward(self) -> Refusal | None:
-        """Return what else than communication needs the plain loop's backward, if anything does."""
+        """Return a reason other than communication why the model needs the plain loop's backward, or None."""
         if self.is_lazy:
             return Refusal(Code.LAZY_PARAMETERS, "the model has lazy parameters")
         is_on_one_device = all(parameter.device == self.device for parameter in self.parameters)
@@ -201,7 +201,8 @@ class Model:
     def has_only_detachable_hooks(self) -> bool:
         """Whether only backward hooks of modules need the plain backward, and an audit can run without them.
 
-        One beside a forward hook may count on a backward for each forward, as those for per-sample gradients do.
+        A backward hook beside a forward hook may count on a backward for each forward, as hooks for per-sample
+        gradients do.
         """
         if self.needs_plain_backward() is not _BACKWARD_HOOK:
             return False
@@ -234,7 +235,7 @@ class Model:
 
     @contextmanager
     def without_ddp(self, bypassed: list[tuple[nn.Module, bool]] | None = None) -> Iterator[None]:
-        """Let each call of a DDP module go straight to what it wraps. Note it and its grad mode in ``bypassed``."""
+        """Make DDP modules call the wrapped module directly. ``bypassed`` gets each call's wrapper and grad mode."""
 
         def forward(wrapper: Any, /, *args: Any, **kwargs: Any) -> Any:
             if bypassed is not None:

@@ -1,7 +1,7 @@
-"""The one loop through a batch: choose, run, verify, and then commit, or give something up and repeat.
+"""The retry loop for a batch: choose features, run, verify, and then commit, or give up a feature and repeat.
 
-The loop knows no feature. The `Chooser` and a budget's planner say which ones an `Attempt` has, `Recovery` says which
-one an error costs, and `Peers` keeps the other ranks in step.
+The loop knows no particular feature. The `Chooser` and a budget's planner say which features an `Attempt` has,
+`Recovery` says which feature an error costs, and `Peers` keeps the other ranks in step.
 """
 
 from __future__ import annotations
@@ -51,15 +51,15 @@ class Runner:
     """Adds the gradient of a batch to ``.grad``. It shares what is known about the loss with ``first``, if given.
 
     Attributes:
-        chooser: chooses the features of each attempt.
-        planner: makes them fit the budget, if there is one.
-        listing: says of each optimization why it was off.
-        auditor: compares them with the plain loop.
-        checkers: all that call the loss without training.
-        released: how batches are split, if a state of an earlier release says so.
-        workspace: of all attempts.
-        batch_number: that of the batch for which the loss is being called.
-        is_skipping: whether the last attempt skips tokens.
+        chooser: Chooses the features of each attempt.
+        planner: Fits each choice into the memory budget; None without a budget.
+        listing: Explains why each optimization was off.
+        auditor: Compares batches with the plain loop.
+        checkers: All components that call the loss without training.
+        released: The way of splitting that a state of an earlier release prescribes, or None.
+        workspace: The components that all attempts use.
+        batch_number: The number of the batch for which the loss is being called.
+        is_skipping: Whether the last attempt skips tokens.
     """
 
     chooser_type = Chooser
@@ -117,7 +117,7 @@ class Runner:
         return self._run(context, request, peers, declines_plain=False).gradient.shares
 
     def run_unless_plain(self, context: BatchContext, request: GradientRequest, peers: Peers) -> Shares | None:
-        """Do the same, but only count a batch whose first choice is the plain loop, and leave it to the caller."""
+        """Like `run`, but if the first choice is the plain loop, only count the batch and return None."""
         attempt = self._run(context, request, peers, declines_plain=True)
         return attempt.gradient.shares if attempt.has_begun else None
 
@@ -151,7 +151,7 @@ class Runner:
     def audit_only(
         self, context: BatchContext, request: GradientRequest, choose: Callable[[Retry], BatchChoice]
     ) -> tuple[BatchChoice, Schedule]:
-        """Choose and audit a batch, and count it for the audits. It has not run, but its schedule says what they do."""
+        """Choose, audit and count a batch without training on it. The returned schedule has the audit's findings."""
         self.point_at(context)
         audit = BatchAudit(self.auditor, context, request)
         recovery = self._recovery_for(self._model, self._device, request, Peers(), audit.standing)
@@ -191,7 +191,7 @@ class Runner:
         self.schedule = replace(self.schedule, audit=schedule.audit)
 
     def keep_freed_memory(self) -> None:
-        """Let the CPU's allocator reuse what a batch frees, which pays once that is more than a tiny one."""
+        """Let the CPU's allocator reuse the memory that a batch frees, which pays for all but tiny batches."""
         if self._model.device.type == "cpu":
             self._reuse.start(self._model.parameters)
 
@@ -208,7 +208,7 @@ class Runner:
         return {**self.chooser.state_dict(), "audits": self.auditor.records.state_dict()}
 
     def load_findings(self, findings: dict[str, Any]) -> None:
-        """Restore those."""
+        """Restore the result of `findings`."""
         self.chooser.load_state_dict(findings)
         self.auditor.records.load_state_dict(findings.get("audits", {}))
 

@@ -94,7 +94,7 @@ class SynchronousRuntime(Runtime):
         return self._backwards.backward_many(batches, scales, sync=sync)
 
     def gains_from_many(self, batch: Any) -> bool:
-        if self.options.tuning.microbatches != "auto":  # with 1, a loop that calls the loss once must go on so
+        if self.options.tuning.microbatches != "auto":  # with microbatches=1, a loop must keep calling the loss once
             return False
         with self._core.call():
             return not self._overlapper.objection(
@@ -161,7 +161,7 @@ class SynchronousRuntime(Runtime):
             }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        with self._core.call(), torch.inference_mode(False):  # tensors made in it could not be trained with
+        with self._core.call(), torch.inference_mode(False):  # inference tensors could not be trained
             self._model.refresh()
             check_state(self, state)
             saving.check(state, self._model, self.optimizer, self._core.updater.scale)

@@ -16,7 +16,7 @@ from wavelet.engine.synchronous.model import Model
 
 
 def save(model: Model, optimizer: Optimizer, scale: LossScale | None) -> dict[str, Any]:
-    """Return the tensors themselves; of a sharded model, this rank's shards."""
+    """Return the weights, optimizer state and loss scale without copying. A sharded model gives this rank's shards."""
     if scale is not None:
         scale.adopt()
     optimizer_state = optimizer.state_dict()
