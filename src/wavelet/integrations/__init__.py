@@ -1,1 +1,4 @@
-"""Integrations with Trainer, Lightning and Accelerate. Each module needs its own tool."""
+"""Integrations with Trainer, Lightning and Accelerate.
+
+This package calls such a training framework a *tool*. Each integration needs its own framework to be installed.
+"""

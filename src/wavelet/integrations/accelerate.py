@@ -45,19 +45,19 @@ class Waves:
     ``waves.backward(batch)`` in place of the forward and ``accelerator.backward``.
 
     Args:
-        accelerator: yours.
-        model: as ``accelerator.prepare`` returned it.
-        optimizer: likewise.
-        loss: ``loss(model, batch)``, as for `wavelet.Wavelet`.
-        options: other arguments of `wavelet.Wavelet`. Without ``loss``, those that act on the forward, such as
+        accelerator: The loop's ``Accelerator``.
+        model: The model, as ``accelerator.prepare`` returned it.
+        optimizer: The optimizer, as ``accelerator.prepare`` returned it.
+        loss: The function ``loss(model, batch)``, as for `wavelet.Wavelet`.
+        options: Other arguments of `wavelet.Wavelet`. Without ``loss``, the options that act on the forward, such as
             ``budget``, select ``update="predicted"``.
 
     Raises:
-        ValueError: an option cannot be combined with the accelerator's settings.
+        ValueError: An option cannot be combined with the accelerator's settings.
     """
 
     engine: Wavelet | None = None
-    """None only where Accelerate runs a backward of its own, as with DeepSpeed."""
+    """The engine. It is None only where Accelerate runs a backward of its own, as with DeepSpeed."""
 
     def __init__(
         self,
@@ -99,7 +99,7 @@ class Waves:
         """Do what ``accelerator.backward(loss(model, batch))`` does, and return the loss function's result.
 
         Raises:
-            ValueError: no ``loss`` was given.
+            ValueError: No ``loss`` was given.
         """
         if (loss := self._loss) is None:
             raise ValueError("waves.backward(batch) needs the loss function: pass Waves(..., loss=loss).")
@@ -176,7 +176,7 @@ class Waves:
         return engine
 
     def _follow_ddp(self, engine: Wavelet) -> None:
-        """Under an asynchronous rule, precede a forward that DDP would have run."""
+        """Before a forward under an asynchronous rule, keep the replaced DDP module's buffer broadcasts in step."""
         if (wrapper := self._replaced) is None:
             return
         if obstacle := only_ddp_can(wrapper):
@@ -210,7 +210,7 @@ class Waves:
         return self._replaced.module(*args, **kwargs)
 
     def _broadcast_buffers(self) -> None:
-        """Do so if the forward of DDP would, and note whether its next one would."""
+        """Broadcast the buffers if DDP's forward would, and note whether DDP's next forward would."""
         if (wrapper := self._replaced) is not None and stands_for_ddp(self._gradient.engine):
             broadcast_buffers_if_due(wrapper)
             wrapper.require_forward_param_sync = torch.is_grad_enabled() and wrapper.require_backward_grad_sync
@@ -230,7 +230,7 @@ class Waves:
         return True
 
     def _watch_forwards(self, model: nn.Module, stack: ExitStack) -> None:
-        reuse, size = MemoryReuse(), sum(each.numel() for each in model.parameters() if not is_lazy(each))
+        reuse, size = MemoryReuse(), sum(weight.numel() for weight in model.parameters() if not is_lazy(weight))
 
         def before(_: nn.Module, *inputs: Any) -> None:
             self._inputs = inputs

@@ -1,4 +1,4 @@
-"""Noticing that a Lightning step edits its batch for a later hook. An optimized call would edit only a copy."""
+"""Detects that a Lightning step edits its batch for a later hook. An optimized call would edit only a copy."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _POSITION_IN_MODULE, _POSITION_IN_CALLBACK = 2, 4
 
 
 def is_batch_read_by(hook: str, module: Any) -> bool:
-    """Whether that hook of a module, or of any callback of its trainer, may read its batch."""
+    """Whether the named hook of a LightningModule, or of any callback of its trainer, may read its batch."""
     if _reads_argument(getattr(module, hook), _POSITION_IN_MODULE):
         return True
     return any(_reads_argument(getattr(callback, hook), _POSITION_IN_CALLBACK) for callback in module.trainer.callbacks)
@@ -28,7 +28,7 @@ def is_batch_read_by(hook: str, module: Any) -> bool:
 
 @contextmanager
 def noticing_edits(batch: Any, guard: EffectGuard) -> Iterator[None]:
-    """Surround a call of the step, and tell the guard if that has added, removed, replaced or written to an item."""
+    """Surround a call of the step, and tell the guard if the step adds, removes, replaces or writes to a batch item."""
     before = _items_of(batch)
     yield
     if _identities(_items_of(batch)) != _identities(before):

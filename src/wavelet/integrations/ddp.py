@@ -1,4 +1,4 @@
-"""What the tool's own DDP would do on several ranks, apart from averaging the gradients."""
+"""Reproduces DDP's timeouts and buffer broadcasts where the engine replaces a training framework's DDP wrapper."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from wavelet.exchange import AllReduce, Choice
 from wavelet.exchange.parsing import complete_choice_of
 
 DDP_DEFAULTS = {
-    name: each.default
-    for name, each in inspect.signature(nn.parallel.DistributedDataParallel).parameters.items()
+    name: parameter.default
+    for name, parameter in inspect.signature(nn.parallel.DistributedDataParallel).parameters.items()
     if name != "module"
 }
-"""The arguments of DDP."""
+"""DDP's arguments, with their default values."""
 _HONOURED = {
     "broadcast_buffers",
     "forward_sync_buffers",
@@ -54,13 +54,13 @@ def obstacle_in(arguments: Mapping[str, Any], model: nn.Module | None, *, has_ho
 
 
 def with_timeout(options: Mapping[str, Any], timeout: timedelta | None = None) -> dict[str, Any]:
-    """Let ranks wait as long as the process group and the tool's ``timeout`` allow, unless the options set a time."""
+    """Return options with the longer of ``timeout`` and the process group's timeout, unless the user has set one."""
     if not has_other_ranks() or "timeout" in options:
         return dict(options)
     exchange = options.get("exchange") or AllReduce()
     if isinstance(exchange, str):
         exchange = complete_choice_of(exchange)()
-    allowed = [each.total_seconds() for each in (default_timeout(), timeout) if each is not None]
+    allowed = [limit.total_seconds() for limit in (default_timeout(), timeout) if limit is not None]
     if not (allowed and isinstance(exchange, Choice) and exchange.timeout == Choice.timeout):
         return dict(options)
     exchange = copy.copy(exchange)
@@ -83,7 +83,7 @@ def stands_for_ddp(engine: Wavelet) -> bool:
 
 def keeping(buffers: list[Tensor], start: Callable[[], Wavelet]) -> Wavelet:
     """Start an engine, and give this rank back its own ``buffers``, which the engine has taken from rank 0."""
-    own = [(each, each.detach().clone()) for each in buffers if not is_lazy(each)] if has_other_ranks() else []
+    own = [(buffer, buffer.detach().clone()) for buffer in buffers if not is_lazy(buffer)] if has_other_ranks() else []
     engine = start()
     with torch.no_grad():
         for buffer, values in own if stands_for_ddp(engine) else ():
@@ -104,9 +104,9 @@ class Buffers:
         self._at_forwards = self._at_start if newer is None else bool(newer)
 
     def local(self) -> list[Tensor]:
-        """Return the buffers that the ranks do not even share at the start."""
+        """Return the buffers that DDP would not broadcast even at the start."""
         ignored = ignored_by_ddp(self._model)
-        return [each for name, each in self._model.named_buffers() if name in ignored or not self._at_start]
+        return [buffer for name, buffer in self._model.named_buffers() if name in ignored or not self._at_start]
 
     def before_batch(self, engine: Wavelet, *, syncs: bool) -> None:
         """Call this before each batch; ``syncs`` says whether the ranks will then average a gradient."""
@@ -114,12 +114,12 @@ class Buffers:
         if not (is_due and self._at_forwards and stands_for_ddp(engine)):
             return
         ignored = ignored_by_ddp(self._model)
-        shared = [each for name, each in self._model.named_buffers() if name not in ignored and not is_lazy(each)]
+        shared = [buffer for name, buffer in self._model.named_buffers() if name not in ignored and not is_lazy(buffer)]
         if shared:
             if engine.update != "synchronous":
                 engine.drain()
             broadcast_coalesced(shared)
 
     def note_batch(self, *, syncs: bool) -> None:
-        """Call this instead before a batch of an asynchronous rule, whose waves a broadcast would have to stop."""
+        """Replace `before_batch` under an asynchronous rule, where a broadcast would have to stop the waves."""
         self._is_due = syncs

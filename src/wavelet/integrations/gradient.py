@@ -1,4 +1,4 @@
-"""Computing a tool's gradient with ``engine.backward``. The tool keeps the rest of its step."""
+"""Computes gradients for a training framework with ``engine.backward``. The framework keeps the rest of its step."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class RecordedBatch:
         self._runtime = runtime
         self._whole = whole
         self._compute = compute
-        self._forwards: list[Recording] = []  # of the calls that may count
+        self._forwards: list[Recording] = []  # one for each call that is not a rehearsal
 
     def loss(self, batch: Any) -> Any:
         """Return what the engine needs for the batch, for a microbatch of it or for the samples of a check."""
@@ -62,7 +62,7 @@ class RecordedBatch:
         result = self._compute(batch, recording)
         loss = _loss_in(result)
         if recording.is_whole:
-            # Its graph would tie the next batch to this one's AccumulateGrad nodes, and so to their CUDA stream.
+            # The result's graph would tie the next batch to this batch's AccumulateGrad nodes and their CUDA stream.
             recording.notes["result"] = result.detach() if isinstance(result, Tensor) else result
             if not runtime.is_comparing_real_run:
                 return {"loss": loss, "weight": recording.notes.get("weight")}
@@ -78,7 +78,7 @@ class RecordedBatch:
     def finish(
         self, loss: Tensor | float, outputs: Mapping[str, Any], microbatches: int
     ) -> tuple[Any, list[Recording]]:
-        """Make the postponed calls, given the engine's merged results. Return the last two fields of `Computed`."""
+        """Make the postponed calls with the merged results. Return the batch's result and its parts' recordings."""
         last = self._forwards[-1]
         if last.is_whole:
             last.replay({})
@@ -96,14 +96,14 @@ class ToolGradient:
     """A synchronous engine whose loss function is given anew with each batch.
 
     Args:
-        model, optimizer, options: for the engine.
-        stack: undoes its changes to the optimizer.
-        locate: says where the user's own function is, whose state the engine restores after its extra calls.
-        is_unedited: whether that function was written without Wavelet in mind, so that no effect of it may repeat.
+        options: The keyword arguments of `wavelet.Wavelet`.
+        stack: The stack that removes this object's hook from the optimizer when it closes.
+        locate: A function that finds the user's own loss code, whose state the engine restores after its extra calls.
+        is_unedited: Whether the user's code was written without Wavelet in mind, so that no side effect may repeat.
 
     Attributes:
-        is_forced: whether the user has asked for microbatches even if the check fails.
-        guard: what keeps those effects from repeating, or None.
+        is_forced: Whether the user has asked for microbatches even if the gradient check fails.
+        guard: The guard that keeps the side effects of unedited code from repeating, or None.
     """
 
     def __init__(
@@ -148,7 +148,7 @@ class ToolGradient:
     def backward_many(
         self, batches: Sequence[Any], computes: Sequence[Compute], *, scales: Sequence[Tensor], sync: bool
     ) -> list[Computed]:
-        """Do the same for the batches of one update, which may overlap."""
+        """Like `backward`, for the batches of one update, which may overlap."""
         with self._expecting(batches, computes) as calls:
             steps = self.engine.backward_many(batches, scale=scales, sync=sync)
         self._is_synchronized = sync

@@ -21,7 +21,7 @@ class WaveletStrategy(SingleDeviceMixin, SingleDeviceStrategy):
 
 
 class WaveletDDPStrategy(DDPMixin, DDPStrategy):
-    """The same on several ranks, which synchronize as ``exchange`` says; by default as DDP does.
+    """Like `WaveletStrategy`, on several ranks. They synchronize as ``exchange`` says; by default as DDP does.
 
     It also takes the arguments of ``DDPStrategy``. A ``timedelta`` as ``timeout`` is the strategy's, and a number the
     engine's.

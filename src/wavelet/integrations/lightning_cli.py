@@ -11,9 +11,9 @@ from wavelet.engine import Wavelet
 from wavelet.integrations.evaluation import OPTION
 
 _TYPES = {"bool": bool, "int": int, "str": str, "Literal['auto']": Literal["auto"], "None": type(None)}
-"""Those that a command line can spell, by their text in an annotation.
+"""The types that a command line can express, by their text in an annotation.
 
-``LightningCLI`` passes each default on. So ``timeout``, the only float, is left out, since its default is the tool's.
+``LightningCLI`` passes each default on. So ``timeout``, the only float, is left out, since its default is Lightning's.
 """
 
 

@@ -1,4 +1,4 @@
-"""Lightning's training step under the default rule."""
+"""Runs Lightning's training step through the engine, under the synchronous update rule."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ from wavelet.waves.module_tree import ModuleTree
 
 _LOGGING = ("log", "log_dict")
 _KNOWN_PACKAGES = ("wavelet", "lightning", "pytorch_lightning", "lightning_fabric")
-"""Their strategies and precision plugins run every backward that they are asked for."""
+"""The packages whose strategies and precision plugins run every backward that they are asked for."""
 
 
 class LightningSteps:
     """Computes the gradient during the training step, and returns a loss whose backward hands it over.
 
-    1. Lightning calls ``zero_grad()`` between the two, so the first gradient of an update is kept aside until then.
+    1. Lightning calls ``zero_grad()`` between step and backward, so an update's first gradient is kept aside meanwhile.
     2. The last update's gradients are freed before the step, unless the step or the zeroing may read them.
     3. If a hook may change the loss before its backward, each batch's gradient is kept aside. The backward then scales
        it, and the ranks synchronize only afterwards.
@@ -74,7 +74,7 @@ class LightningSteps:
 
     @cached_property
     def _step_reads_gradients(self) -> bool:
-        """It is found at the first batch, since a hook may set up the step's helpers."""
+        """Whether the step may read ``.grad``. Found at the first batch, since a hook may set up the step's helpers."""
         reads = may_read_gradients(self._module)
         if reads and self._gradient.is_forced:
             warn(
@@ -90,7 +90,7 @@ class LightningSteps:
         accumulate, updates = trainer.accumulate_grad_batches, not trainer.fit_loop._should_accumulate()
         scaler = getattr(trainer.precision_plugin, "scaler", None)
         loss_scale = 1.0 if scaler is None else scaler.scale(torch.ones((), device=self._module.device))
-        parameters = [each for group in trainer.optimizers[0].param_groups for each in group["params"]]
+        parameters = [weight for group in trainer.optimizers[0].param_groups for weight in group["params"]]
         aside = self._set_aside(parameters)
 
         def compute(part: Any, recording: Recording) -> Any:
@@ -143,7 +143,7 @@ class LightningSteps:
         return replaced(plugin, "backward", backward)
 
     def _set_aside(self, optimized: list[nn.Parameter]) -> _GradientsAside:
-        """Apply the three rules."""
+        """Free the earlier gradients or set them aside, by the three rules in the class's docstring."""
         trainer = self._module.trainer
         begins_update = trainer.fit_loop.epoch_loop.batch_idx % trainer.accumulate_grad_batches == 0
         parameters = optimized if begins_update else []
@@ -173,7 +173,7 @@ class _GradientsAside:
             yield
             return
         with without_modes():
-            of_engine = take_gradients(self._parameters)
+            engine_gradients = take_gradients(self._parameters)
             if self._is_shown:
                 self._show_copies()
         try:
@@ -181,7 +181,7 @@ class _GradientsAside:
         finally:
             with without_modes():
                 left = take_gradients(self._parameters)
-                give_gradients(self._parameters, of_engine)
+                give_gradients(self._parameters, engine_gradients)
         if counts:
             self._left_by_step = left
 
@@ -208,7 +208,10 @@ class _GradientsAside:
         self._held = []
 
     def _show_copies(self) -> None:
-        """The step may write to them, and may be called again. A check may have widened the parameters."""
+        """Put copies of the earlier gradients into ``.grad``, since the step may write to them and be called again.
+
+        The copies take each parameter's dtype, which a check may have widened.
+        """
         for parameter, gradient in zip(self._parameters, self._held, strict=True):
             if gradient is not None:
                 parameter.grad = gradient.to(parameter.dtype, copy=True)
@@ -248,7 +251,10 @@ def recording_logs(module: Any, runtime: Runtime, recording: Recording) -> Itera
 
 
 def _replaces_metrics(runtime: Runtime, recording: Recording) -> bool:
-    """A forward that is split or skips may change no module. In any other, the step may use a metric's value."""
+    """Whether calls of torchmetrics are intercepted, since a forward that is split or skips may change no module.
+
+    In any other forward they run as usual, so that the step may use a metric's value.
+    """
     if runtime.is_auditing_whole_batch:  # the audit restores the metrics, as it does all modules
         return False
     return not recording.is_whole or runtime.is_skipping or runtime.is_comparing_real_run
@@ -275,5 +281,5 @@ def _stand_ins(
 
 
 def _norm(parameters: list[Tensor]) -> Tensor:
-    gradients = [each.grad for each in parameters if each.grad is not None]
-    return nn.utils.get_total_norm([each.coalesce().values() if each.is_sparse else each for each in gradients])
+    gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
+    return nn.utils.get_total_norm([grad.coalesce().values() if grad.is_sparse else grad for grad in gradients])

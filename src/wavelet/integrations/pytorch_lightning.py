@@ -21,7 +21,7 @@ class WaveletStrategy(SingleDeviceMixin, SingleDeviceStrategy):
 
 
 class WaveletDDPStrategy(DDPMixin, DDPStrategy):
-    """The same on several ranks, which synchronize as ``exchange`` says; by default as DDP does."""
+    """Like `WaveletStrategy`, on several ranks. They synchronize as ``exchange`` says; by default as DDP does."""
 
     _is_overridden = staticmethod(is_overridden)
     _isolate_rng = staticmethod(isolate_rng)

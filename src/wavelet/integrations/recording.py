@@ -1,4 +1,4 @@
-"""Postponing what a loss logs, so that it is logged once, with the whole batch's values.
+"""Postpones a loss function's logging calls, so that each is made once, with the whole batch's values.
 
 In a check or a microbatch, the numbers and tensors in each postponed call become outputs of the loss, which the engine
 verifies and merges. A whole batch postpones its calls too, since its attempt may be abandoned.
@@ -23,7 +23,7 @@ _USES_METRIC = Refusal(Code.OUTPUT, "the step uses the value of a metric")
 
 
 class Pending:
-    """The result of a postponed call. It can be passed to a later one; any other use keeps the batch whole."""
+    """Stands in for a postponed call's result. Any use but passing it to another such call keeps the batch whole."""
 
     def _refuse(self, *_: Any, **__: Any) -> NoReturn:
         raise Refused(*_USES_METRIC)
@@ -70,9 +70,9 @@ class Recording:
     """The postponed calls of one forward.
 
     Attributes:
-        is_whole: whether that is of a whole batch and may count, so that the calls keep their arguments.
-        has_all_samples: whether the forward is of a whole batch, even if only for an audit or a measurement.
-        notes: values that the integration merges by itself.
+        is_whole: Whether the forward has the whole batch and may count, so that the calls keep their arguments.
+        has_all_samples: Whether the forward has the whole batch, even if only for an audit or a measurement.
+        notes: Values that the integration merges by itself.
     """
 
     def __init__(self, *, is_whole: bool, has_all_samples: bool = False) -> None:
@@ -84,7 +84,7 @@ class Recording:
         self.notes: dict[str, Any] = {}
 
     def copy(self) -> Recording:
-        """Return one with the same calls so far."""
+        """Return a recording with its own list of the calls so far."""
         twin = copy.copy(self)
         twin._calls = list(self._calls)
         return twin
@@ -96,14 +96,14 @@ class Recording:
             label = f"{name}({args[0]})" if args and isinstance(args[0], str) else name
             while any(call.name == label for call in self._calls):
                 label += "+"
-            positional = [copy.copy(each) if isinstance(each, dict) else each for each in args]
+            positional = [copy.copy(arg) if isinstance(arg, dict) else arg for arg in args]
             self._calls.append(_Call(label, function, _map((positional, kwargs), self._as_it_is_now), Pending()))
             return self._calls[-1].result
 
         return record
 
     def postponed_log(self, name: str, function: Callable[..., Any]) -> Callable[..., None]:
-        """Do the same for a function that returns nothing."""
+        """Like `postponed`, for a function that returns None."""
 
         def record(*args: Any, **kwargs: Any) -> None:
             self.postponed(name, function)(*args, **kwargs)
@@ -119,7 +119,7 @@ class Recording:
         self._calls.append(_Call("result", lambda merged: merged, ([result], {}), Pending()))
 
     def _as_it_is_now(self, value: Any) -> Any:
-        """The step may go on to write to it, as in ``self.log("first term", loss); loss += penalty``."""
+        """Copy a tensor, since the step may write to it later, as in ``self.log("term", loss); loss += penalty``."""
         if isinstance(value, StaleState):
             raise Refused(*_USES_METRIC)
         if not isinstance(value, Tensor):
@@ -181,7 +181,7 @@ class Recording:
 
 
 def _map(value: Any, change: Callable[[Any], Any]) -> Any:
-    return map_tensors(value, change, opens=lambda each: not isinstance(each, nn.Module))
+    return map_tensors(value, change, opens=lambda item: not isinstance(item, nn.Module))
 
 
 def _scalar(value: Any) -> Any:

@@ -1,4 +1,7 @@
-"""The engine of one training run. Its state is saved inside the optimizer's, where the unmodified tool ignores it."""
+"""Manages the engine during a framework's training run, and saves it with the framework's checkpoints.
+
+The engine's state goes inside the optimizer's state dict, where the framework ignores it if it runs without Wavelet.
+"""
 
 from __future__ import annotations
 
@@ -27,17 +30,17 @@ _BESIDE_THE_TOOLS = (
     "apart",
     "exchange",
 )
-"""What a synchronous engine needs beside the weights and the optimizer state, which the tool saves."""
+"""The keys that a synchronous engine needs besides the weights and the optimizer state, which the framework saves."""
 
 
 class Run:
     """Starts an engine, and starts another if a checkpoint brings an asynchronous rule.
 
     Args:
-        optimizer: the one whose state the tool saves.
-        options: for the engine.
-        start: makes an engine from options, and puts its changes to the tool on the stack.
-        is_saved: whether the engine's state goes into checkpoints and comes back from them.
+        optimizer: The optimizer whose state the framework saves.
+        options: The keyword arguments of `wavelet.Wavelet`.
+        start: A function that makes an engine from options, and enters its changes to the framework on the given stack.
+        is_saved: Whether the engine's state goes into checkpoints and comes back from them.
     """
 
     def __init__(
@@ -65,7 +68,7 @@ class Run:
             self._hooks.enter_context(optimizer.register_load_state_dict_post_hook(self._load_state))
 
     def close(self, error: BaseException | None = None) -> None:
-        """Undo the changes to the tool and close the engine."""
+        """Undo the changes to the framework and close the engine."""
         self._hooks.close()
         self._changes.close()
         end(self.engine, error)

@@ -23,8 +23,8 @@ class ScheduleLog:
     """Logs a line when the schedule is chosen or changes, and counts each batch for the launcher's summary.
 
     Attributes:
-        activity: what the batches count as.
-        last: the schedule of the last batch, or None before the first.
+        activity: Whether the batches count as training or as evaluation.
+        last: The schedule of the last batch, or None before the first.
     """
 
     def __init__(self, activity: Activity = "training") -> None:
@@ -53,14 +53,14 @@ class ScheduleLog:
             _log(schedule)
 
     def note_obstacle(self, obstacle: str, options: Mapping[str, Any]) -> None:
-        """Take note that an unedited script runs as it is. Only the loss of its budget cannot wait for the summary."""
+        """Note for the summary that an unedited script runs without Wavelet. Warn at once if that voids a budget."""
         SUMMARY.note_obstacle(self.activity, obstacle)
         if options.get("budget") and self.activity == "training":
             warn(f"the budget does not hold, since Wavelet cannot run with {obstacle}.", BudgetWarning)
 
 
 def _kind(schedule: Schedule) -> Hashable:
-    """What makes a schedule a different one. Shares, measured errors and audits vary from batch to batch."""
+    """Return a key for comparing schedules. It omits shares, errors and audits, which vary from batch to batch."""
     return schedule.name, schedule.microbatches, schedule.waves, schedule.trimmed, NUMBER.sub("", schedule.reason)
 
 

@@ -51,7 +51,7 @@ _TOLD = {
     "grad_scaler": "set precision='16-mixed' in the Trainer",
 }
 _MAX_CHOSEN_SEED = 2**32 - 1
-"""The largest that ``seed_everything`` takes. A process that sets no seed gets one of 64 random bits."""
+"""The largest seed that ``seed_everything`` takes. A process that sets no seed gets one of 64 random bits."""
 
 
 class _Mixin(Strategy):
@@ -79,7 +79,7 @@ class _Mixin(Strategy):
         self._run: Run | None = None
         self._steps: LightningSteps | AsynchronousLightningSteps | None = None
         self._schedule_log = ScheduleLog()
-        self._seed: int | None = None  # with which fit() has begun
+        self._seed: int | None = None  # the seed with which fit() has begun
 
     def __getstate__(self) -> dict[str, Any]:
         """A copy has no engine until its own ``fit()``, and no step that belongs to the engine's waves."""
@@ -100,7 +100,7 @@ class _Mixin(Strategy):
         return None if evaluations is None else evaluations.last_schedule
 
     def setup_optimizers(self, trainer: Any) -> None:
-        """Also start the engine."""
+        """Set up the optimizers, and start the engine."""
         self._end()
         self._schedule_log = ScheduleLog()
         self._seed = torch.initial_seed()
@@ -109,14 +109,14 @@ class _Mixin(Strategy):
             report_obstacle(obstacle, self._options, self._schedule_log, is_unedited=self._is_unedited)
 
     def optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:
-        """Also save the seed from which the random state descends."""
+        """Return the optimizer's state, adding the seed from which the saved random state descends."""
         state: dict[str, Any] = super().optimizer_state(optimizer)
         if NAME in state:
             state[NAME]["random"]["seed"] = self._seed
         return state
 
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
-        """Also load the engine's state. That includes the random state, unless the script has set another seed."""
+        """Load the optimizer and the engine, with the random state unless the script has set another seed."""
         if self._is_unedited:
             super().load_optimizer_state_dict(checkpoint)
             return
@@ -173,12 +173,12 @@ class _Mixin(Strategy):
             return super().optimizer_step(optimizer, closure, *args, **kwargs)
 
     def on_exception(self, exception: BaseException) -> None:
-        """Also close the engine."""
+        """Let Lightning handle the exception, and close the engine."""
         super().on_exception(exception)
         self._end(exception)
 
     def teardown(self) -> None:
-        """Also close the engine."""
+        """Close the engine, and tear the strategy down."""
         self._end()
         if evaluations := ToolEvaluations.of(self):
             evaluations.release_memory()
@@ -247,7 +247,7 @@ class _Mixin(Strategy):
 
 
 class SingleDeviceMixin(_Mixin):
-    """For ``SingleDeviceStrategy``."""
+    """Adds Wavelet to Lightning's ``SingleDeviceStrategy``."""
 
     parallel_devices: list[torch.device] | None = None  # the Trainer fills in its choice
     _root_device: torch.device  # the strategy's, which is the CPU unless Lightning has made the strategy itself
@@ -259,11 +259,11 @@ class SingleDeviceMixin(_Mixin):
 
 
 class DDPMixin(_Mixin):
-    """For ``DDPStrategy``."""
+    """Adds Wavelet to Lightning's ``DDPStrategy``. The engine synchronizes the ranks in place of DDP."""
 
     _buffers: Buffers
 
-    # The strategy's:
+    # Attributes of DDPStrategy:
     _ddp_kwargs: dict[str, Any]
     _ddp_comm_hook: Any
     _ddp_comm_state: Any
@@ -274,7 +274,7 @@ class DDPMixin(_Mixin):
             super().configure_ddp()
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
-        """Also broadcast the buffers if DDP would."""
+        """Broadcast the buffers if DDP would, and run the training step."""
         if self.engine is not None:
             syncs = not self.lightning_module.trainer.fit_loop._should_accumulate()
             if isinstance(self._steps, AsynchronousLightningSteps):
@@ -284,26 +284,26 @@ class DDPMixin(_Mixin):
         return super().training_step(*args, **kwargs)
 
     def validation_step(self, *args: Any, **kwargs: Any) -> Any:
-        """Also broadcast the buffers if DDP would."""
+        """Broadcast the buffers if DDP would, and run the validation step."""
         if self.engine is not None:
             self._buffers.before_batch(self.engine, syncs=False)
         return super().validation_step(*args, **kwargs)
 
     def optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:
-        """With the random numbers of each rank, as rank 0's state is saved for all."""
+        """Return the optimizer's state with every rank's random state, since only rank 0's result is saved."""
         state: dict[str, Any] = super().optimizer_state(optimizer)
         if NAME in state:
-            of_ranks = [None] * self.world_size
-            dist.all_gather_object(of_ranks, state[NAME]["random"])
-            state[NAME]["random_of_ranks"] = of_ranks
+            random_states = [None] * self.world_size
+            dist.all_gather_object(random_states, state[NAME]["random"])
+            state[NAME]["random_of_ranks"] = random_states
         return state
 
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
-        """With this rank's own random numbers."""
+        """Load the optimizer and the engine, with this rank's own random state."""
         for state in checkpoint["optimizer_states"]:
-            of_ranks = state.get(NAME, {}).get("random_of_ranks", ())
-            if len(of_ranks) == self.world_size:
-                state[NAME]["random"] = of_ranks[self.global_rank]
+            random_states = state.get(NAME, {}).get("random_of_ranks", ())
+            if len(random_states) == self.world_size:
+                state[NAME]["random"] = random_states[self.global_rank]
         super().load_optimizer_state_dict(checkpoint)
 
     def _is_strategys(self, name: str, value: Any) -> bool:

@@ -1,4 +1,7 @@
-"""The launcher's few lines at exit: how many batches were optimized and how, or why none was. They claim no speed."""
+"""The summary that the launcher prints at exit: how many batches were optimized and how, or why none was.
+
+It makes no claim about speed.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ NUMBER = re.compile(r"\d[\d.,]*(e[+-]?\d+)?")
 _MAX_REASONS = 2
 """How many reasons and obstacles an activity prints, so that the summary stays a few lines long."""
 _RANK_VARIABLES = ("RANK", "LOCAL_RANK", "NODE_RANK")
-"""Those of torchrun and of Lightning. At exit the process group may be gone."""
+"""The environment variables in which torchrun and Lightning give the rank. At exit the process group may be gone."""
 _NO_TRAINER = (
     "Wavelet: no Trainer of transformers or Lightning trained in this process, so the launcher changed nothing.",
     "  A training loop of your own needs a few edits, which the guide shows: docs/guide.md in Wavelet's repository.",
@@ -35,8 +38,8 @@ class _Tally:
         self.obstacles: list[str] = []
         self._num_optimized = 0
         self._optimizations: Counter[str] = Counter()
-        self._reasons: Counter[str] = Counter()  # of the plain batches, without their numbers
-        self._wordings: dict[str, str] = {}  # the last one of each reason
+        self._reasons: Counter[str] = Counter()  # why batches ran plainly, with the numbers removed
+        self._wordings: dict[str, str] = {}  # the latest full text of each reason
 
     def count(self, schedule: Schedule) -> None:
         if optimizations := _optimizations_of(schedule):
@@ -64,7 +67,7 @@ class ExitSummary:
     def __init__(self) -> None:
         self._tallies: dict[Activity, _Tally] = defaultdict(_Tally)
         self._num_patches = 0
-        self._process: int | None = None  # the one that reports, unlike its forks
+        self._process: int | None = None  # the id of the process that reports, unlike its forks
         self._is_first_rank = True
         self._has_failed = False
 
@@ -87,13 +90,13 @@ class ExitSummary:
             self._tallies[activity].count(schedule)
 
     def note_obstacle(self, activity: Activity, obstacle: str) -> None:
-        """Note what a trainer has run without Wavelet for, as a phrase that can follow "with"."""
+        """Note why a trainer has run without Wavelet, as a phrase that can follow "Wavelet cannot run with"."""
         if self._num_patches and obstacle not in self._tallies[activity].obstacles:
             self._is_first_rank = is_first_rank()
             self._tallies[activity].obstacles.append(obstacle)
 
     def note_failure(self) -> None:
-        """Note that the script has ended with an error, and so may only not have come to its trainer."""
+        """Note that the script has ended with an error, and so may not have reached its trainer."""
         self._has_failed = True
 
     def report(self) -> None:
@@ -119,7 +122,7 @@ def is_first_rank() -> bool:
 
 
 def _is_worker() -> bool:
-    """A spawned loader worker runs the top of the script again, with any call of ``wavelet.patch()``."""
+    """Whether this is a child process, such as a spawned loader worker that reruns the script's ``wavelet.patch()``."""
     multiprocessing = sys.modules.get("multiprocessing")
     return multiprocessing is not None and multiprocessing.parent_process() is not None
 

@@ -1,4 +1,4 @@
-"""What all integrations share: checking options, and replacing a tool's methods during training."""
+"""Helpers for all integrations: checking options, and replacing a framework's methods during training."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ from wavelet.integrations.schedule_log import ScheduleLog
 
 
 def check_options(options: Mapping[str, Any], told: Mapping[str, str], own: Collection[str] = ()) -> dict[str, Any]:
-    """The arguments for the engine, without those that the tool itself has.
+    """Validate the names of the engine's options, and return a copy of the options.
 
     Args:
-        options: the user's.
-        told: where the user says the others.
+        options: The options that the user gave.
+        told: The options that must be set in the framework instead, each with advice on how to set it there.
         own: The names of further options, which are for the integration and not for the engine.
 
     Raises:
-        ValueError: naming the first of those, and where it belongs; or what the engine does not know.
+        ValueError: An option belongs in the framework's own settings, or is unknown.
     """
     told = {"fused": "the tool steps the optimizer, so create that with fused=True", **told}
     known = {*inspect.signature(Wavelet).parameters, *own} - {"model", "optimizer", "loss", *told}
@@ -53,7 +53,7 @@ def refuse_asynchronous(options: Mapping[str, Any], optimizer: Optimizer | None,
 
 
 def options_needing_engine(options: Mapping[str, Any]) -> list[str]:
-    """Name those that the tool could not honour alone."""
+    """Return the names of the given options that the framework could not honour without an engine."""
     needed = [
         name
         for name in ("budget", "plan", "exchange", "after_update", "clip_grad_norm", "scheduler")
@@ -65,7 +65,7 @@ def options_needing_engine(options: Mapping[str, Any]) -> list[str]:
 
 
 def stand_aside(options: Mapping[str, Any], obstacle: str) -> None:
-    """Warn that the tool trains without an engine, or raise a ValueError if an option depends on one."""
+    """Warn that the framework trains without an engine, or raise a ValueError if an option needs the engine."""
     if needed := options_needing_engine(options):
         raise ValueError(f"{needed[0]}= cannot be combined with {obstacle}: leave one of them out.")
     warnings.warn(f"Wavelet cannot run the backward with {obstacle}, so training runs without it.", stacklevel=3)
@@ -95,7 +95,7 @@ def obstacle_of(accelerator: Any) -> str:
 
 
 def scale_of(backward: Callable[[Tensor], object], device: torch.device) -> Tensor:
-    """Return the factor that a tool's ``backward`` applies to a loss, for accumulation and loss scaling."""
+    """Return the factor that a framework's ``backward`` applies to a loss, for accumulation and loss scaling."""
     probe = torch.ones((), device=device, requires_grad=True)
     backward(probe)
     assert probe.grad is not None
@@ -133,19 +133,19 @@ def with_trainable_parameter(model: nn.Module) -> Iterator[None]:
 
 
 def is_check_copy(engine: Wavelet, model: nn.Module) -> bool:
-    """Whether a loss with ``model`` is only there to be looked at, and not a part of the training."""
+    """Whether ``model`` is a copy on which an asynchronous engine only examines the loss, and does not train."""
     assert isinstance(engine.runtime, ReplicaRuntime)
     return not engine.runtime.trains(model)
 
 
 def last_norm(engine: Wavelet) -> float | None:
-    """Of the gradient in the newest update, before clipping; all waves are idle."""
+    """Return the gradient norm of the latest update, before clipping. All waves must be idle."""
     assert isinstance(engine.runtime, ReplicaRuntime)
     return engine.runtime.last_norm()
 
 
 def end(engine: Wavelet, error: BaseException | None = None) -> None:
-    """Close the engine; after an error of the tool's, with all updates that the tool has counted."""
+    """Close the engine. After an error on a single rank, first finish the updates that the framework has counted."""
     if error is not None and not has_other_ranks():  # other ranks may never come to these batches
         with suppress(Exception):
             engine.drain()
@@ -154,7 +154,7 @@ def end(engine: Wavelet, error: BaseException | None = None) -> None:
 
 @contextmanager
 def replaced(owner: object, name: str, function: Callable[..., Any]) -> Iterator[None]:
-    """Inside, ``owner`` has another method."""
+    """Temporarily replace the method ``name`` of ``owner`` with ``function``."""
     before = vars(owner).get(name)
     setattr(owner, name, function)
     try:

@@ -1,4 +1,4 @@
-"""The switch for libraries that build their own Trainer, so that there is no class to replace."""
+"""Patches the Trainer of transformers, for libraries that build their own Trainer and offer no class to replace."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The Trainer's training step under the default rule."""
+"""Runs the training step of the Hugging Face Trainer through the engine, under the synchronous update rule."""
 
 from __future__ import annotations
 
@@ -31,7 +31,10 @@ from wavelet.waves.schedules import Schedule
 _LOGGING = ("log", "track_loss_components", "store_metrics")
 """The methods through which losses log, in transformers, sentence-transformers and TRL."""
 _WITH_SUPER = frozenset({"super", "__class__", "maybe_activation_offload_context"})
-"""What a method names that only calls its base's. The last is TRL's, and with offloading Wavelet stands aside."""
+"""The names that a method may use and still count as only calling its base class's method.
+
+The last name is TRL's. It does nothing here, since Wavelet does not run with activation offloading.
+"""
 _ACTING = ("BINARY", "INPLACE", "UNARY", "COMPARE", "FOR_ITER", "DELETE_ATTR", "DELETE_SUBSCR")
 _STORING = ("STORE_ATTR", "STORE_DEREF", "STORE_GLOBAL", "STORE_SUBSCR")
 _CALLING = frozenset({"CALL", "CALL_KW", "CALL_FUNCTION", "CALL_FUNCTION_KW", "CALL_FUNCTION_EX", "CALL_METHOD"})
@@ -59,9 +62,11 @@ class _Collected(NamedTuple):
     """A batch whose gradient is yet to be computed.
 
     Args:
-        inputs, compute, scale: as `ToolGradient.backward` takes them.
-        metrics: which ``compute`` fills.
-        share: what the Trainer multiplies its loss by for the log.
+        inputs: The batch.
+        compute: The function that computes the loss of the batch or of a microbatch.
+        metrics: The TRL metrics of the batch, which ``compute`` fills in.
+        scale: The factor of the batch's gradient.
+        share: The factor by which the Trainer multiplies the batch's loss for the log.
     """
 
     inputs: Any
@@ -72,9 +77,9 @@ class _Collected(NamedTuple):
 
 
 class _LoggedLoss:
-    """Follows the sum of losses that the Trainer keeps for its log, in which it replaces a batch that is not finite.
+    """Mirrors the Trainer's running sum of logged losses, in which an average replaces a loss that is not finite.
 
-    So one step can report several batches as the Trainer would have counted each.
+    This lets one step report several batches as the Trainer would have counted each of them.
     """
 
     def __init__(self, trainer: Any) -> None:
@@ -107,8 +112,8 @@ class TrainerSteps:
     That step gets a loss of one, and scales it in whatever way it does. Its backward then runs the engine with that
     scale and fills in the real loss. Any other caller of ``compute_loss`` gets the ordinary loss with its graph.
 
-    Where the batches of an update may overlap, all steps but the last only collect theirs and report a loss of zero.
-    The last one runs them all, and reports what they add to the log.
+    Where the batches of an update may overlap, all steps but the last only collect their batch and report a loss of
+    zero. The last step runs all the batches, and reports what they add to the log.
     """
 
     def __init__(
@@ -127,12 +132,12 @@ class TrainerSteps:
         self._plain_step, self._plain_loss = trainer.training_step, trainer.compute_loss
         self._plain_backward = trainer.accelerator.backward
         self._logged_loss = _LoggedLoss(trainer)
-        self._may_be_collected = False  # whether nothing surrounds this step
+        self._may_be_collected = False  # whether no wrapper acts before or after this step
         self._pending: Any = None
         self._collected: list[_Collected] = []
         self._bounding_option = next((name for name in ("budget", "plan") if options.get(name)), None)
         self._num_taken = 0  # batches that have been handed to the engine, or collected for it
-        self._has_own_backward = False  # in this step
+        self._has_own_backward = False  # whether this step has run a backward without the engine
         self._warnings: set[str] = set()
         stack.enter_context(replaced(trainer, "training_step", self._training_step))
 
@@ -216,7 +221,7 @@ class TrainerSteps:
         self._trainer._schedule_log.note(self.engine.schedule)
 
     def _may_collect(self, inputs: Any) -> bool:
-        """Whether that may pay, and nothing could notice that a batch has not run yet."""
+        """Whether postponing this batch may pay, and nothing could notice that it has not run yet."""
         trainer = self._trainer
         if trainer.accelerator.gradient_state.plugin_kwargs.get("sync_each_batch", False):
             return False
@@ -293,12 +298,12 @@ def recording_logs(trainer: Any, inputs: Any, recording: Recording, metrics: trl
 
 
 def user_code(trainer: Any, function: Any) -> UserCode:
-    """Say that a trainer's loss is computed by this function."""
+    """Return the `UserCode` for a trainer whose loss is computed by ``function``."""
     return UserCode(function, trainer, "trainer", postponed=_LOGGING)
 
 
 def _is_trainers_step(frame: FrameType) -> bool:
-    """Whether it runs the ``training_step`` that transformers defines, whatever has since replaced that."""
+    """Whether a frame runs the ``training_step`` that transformers defines, whatever has since replaced that method."""
     return frame.f_code.co_name == "training_step" and frame.f_globals.get("__name__") == Trainer.__module__
 
 
@@ -331,7 +336,7 @@ def is_defined_in(method: Any, package: str) -> bool:
 
 
 def is_original(method: Any, package: str) -> bool:
-    """Whether it is a package's own, or a wrapper that only passes the call on."""
+    """Whether a method is a package's own, or a wrapper that only passes the call on to the package."""
     function = getattr(method, "__func__", method)
     if is_defined_in(function, package):
         return True

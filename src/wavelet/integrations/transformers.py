@@ -55,17 +55,17 @@ class WaveletMixin:
     ``compute_loss`` is called for each microbatch. Under torchrun the engine synchronizes the ranks in place of DDP.
 
     Args:
-        wavelet_options: arguments of `wavelet.Wavelet`, such as ``{"budget": "2GiB"}``. With
+        wavelet_options: Arguments of `wavelet.Wavelet`, such as ``{"budget": "2GiB"}``. With
             ``{"fast_evaluation": False}``, ``evaluate`` and ``predict`` run as in the unmodified Trainer.
 
     Raises:
-        ValueError: at the start of ``train()``, if an option cannot be combined with the Trainer's arguments.
+        ValueError: At the start of ``train()``, if an option cannot be combined with the Trainer's arguments.
     """
 
     engine: Wavelet | None = None
     """The engine, during ``train()``."""
 
-    # The Trainer's:
+    # Attributes of the Trainer:
     args: Any
     accelerator: Any
     model: Any
@@ -122,14 +122,14 @@ class WaveletMixin:
                 self._stand_aside(obstacle)
 
         def create_and_start(create: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-            self._end_engine()  # of an attempt that has run out of memory
+            self._end_engine()  # one is left if the Trainer retries after running out of memory
             created = create(*args, **kwargs)
             follow_optimizer()
             return created
 
         def without_ddp(model: nn.Module, device_placement: bool | None = None, evaluation_mode: bool = False) -> Any:
             nonlocal stands_for_ddp
-            if model is not self.model or evaluation_mode:  # others keep theirs
+            if model is not self.model or evaluation_mode:  # other models keep their DDP
                 return prepare(model, device_placement, evaluation_mode)
             follow_optimizer()
             if self.engine is None:
@@ -159,7 +159,7 @@ class WaveletMixin:
         report_obstacle(obstacle, self._wavelet_options, self._schedule_log, is_unedited=self._is_unedited)
 
     def _follow_optimizer(self) -> None:
-        """Start an engine for the Trainer's optimizer, unless there is none or it has its engine."""
+        """Start an engine for the Trainer's optimizer, unless there is no optimizer or it has an engine already."""
         optimizer = self.optimizer
         while isinstance(optimizer, AcceleratedOptimizer):
             optimizer = optimizer.optimizer
@@ -170,7 +170,7 @@ class WaveletMixin:
         self._wavelet_run = Run(optimizer, options, partial(self._start_engine, optimizer))
 
     def _forget_preparation(self, model: nn.Module) -> None:
-        """Accelerate wraps no model in DDP that it has prepared before, but a later training may have no engine."""
+        """Unmark the model as prepared, or Accelerate would not wrap it in DDP for a later run without an engine."""
         vars(model).pop("_is_accelerate_prepared", None)
         self.model_wrapped = self.model
 
@@ -251,10 +251,10 @@ def patch_trainers(**options: Any) -> TrainerPatch:
     already exist, except those that have the mixin. A further call replaces this one.
 
     Args:
-        options: arguments of `wavelet.Wavelet`, such as ``budget="2GiB"``, and ``fast_evaluation``.
+        options: Arguments of `wavelet.Wavelet`, such as ``budget="2GiB"``, and ``fast_evaluation``.
 
     Raises:
-        ValueError: an option is unknown, or belongs in the Trainer's arguments.
+        ValueError: An option is unknown, or belongs in the Trainer's arguments.
     """
     return TrainerPatch(WaveletMixin, check_options(options, _TOLD, [OPTION]))
 

@@ -1,4 +1,7 @@
-"""What TRL's trainers need: pairs that stay together, and metrics that equal the whole batch's. TRL is not imported."""
+"""Support for TRL's trainers: keeps preference pairs together, and merges the metrics of microbatches.
+
+The merged metrics equal the whole batch's. TRL itself is not imported.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ from wavelet.integrations.recording import Recording
 from wavelet.integrations.tools import num_labels
 
 Parts = dict[str, list[tuple[float, int]]]
-"""For each metric of one batch, its values and what each is a mean over."""
+"""For each metric of one batch, pairs of a value and the number of items that the value is a mean over."""
 
 _EXTREME_REWARDS = {"min_reward": min, "max_reward": max}
 _EXTREME_CLIP_RATIOS = {"clip_ratio/low_min": min, "clip_ratio/high_max": max}
@@ -30,7 +33,7 @@ _CHECKPOINTING_SWITCHES = [
 
 def is_a(trainer: Any, *names: str) -> bool:
     """Whether the trainer derives from one of these classes of TRL."""
-    return any(each.__module__.startswith("trl.") and each.__name__ in names for each in type(trainer).__mro__)
+    return any(base.__module__.startswith("trl.") and base.__name__ in names for base in type(trainer).__mro__)
 
 
 def has_pairs(trainer: Any) -> bool:
@@ -41,12 +44,12 @@ def has_pairs(trainer: Any) -> bool:
 def has_own_loss(trainer: Any) -> bool:
     """Whether the loss is one of TRL's that call the other ranks only for metrics, which `merge_metrics` can do."""
     methods = (getattr(type(trainer), name, None) for name in ("compute_loss", "_compute_loss"))
-    is_unchanged = all(each is None or each.__module__.startswith("trl.") for each in methods)
+    is_unchanged = all(method is None or method.__module__.startswith("trl.") for method in methods)
     return is_a(trainer, "SFTTrainer", "DPOTrainer", "RewardTrainer") and is_unchanged and not trainer.compute_loss_func
 
 
 def switches_adapters(trainer: Any) -> bool:
-    """Whether the loss turns the adapters off for its reference, which freezes them for that time."""
+    """Whether the loss turns the adapters off to get its reference model, which freezes them for that time."""
     return (
         is_a(trainer, "DPOTrainer", "KTOTrainer")
         and trainer.ref_model is None
@@ -57,20 +60,20 @@ def switches_adapters(trainer: Any) -> bool:
 def split_pairs(batch: Mapping[str, Any]) -> tuple[int, Callable[[list[int]], Any]]:
     """Split by pairs. A batch with anything but one row per answer or per pair counts as one sample."""
     count = len(batch.get("input_ids", ())) // 2
-    if not all(isinstance(each, Tensor) and each.shape[:1] in ((count,), (2 * count,)) for each in batch.values()):
+    if not all(isinstance(field, Tensor) and field.shape[:1] in ((count,), (2 * count,)) for field in batch.values()):
         return 1, lambda _: batch
 
     def select(pairs: list[int]) -> dict[str, Tensor]:
-        answers = [*pairs, *(count + each for each in pairs)]
+        answers = [*pairs, *(count + pair for pair in pairs)]
         return {name: value[pairs if len(value) == count else answers] for name, value in batch.items()}
 
     return count, select
 
 
 def without_switching_checkpointing(trainer: Any) -> AbstractContextManager[Any]:
-    """Surround a loss that turns checkpointing off and on around its reference, which TRL does only to avoid a warning.
+    """Keep TRL from turning checkpointing off and on around its reference model, which only avoids a warning.
 
-    That leaves new hooks in the modules, so the batch could neither be split nor skip tokens.
+    The switching leaves new hooks in the modules, so the batch could neither be split nor skip tokens.
     """
     if not is_a(trainer, "DPOTrainer", "KTOTrainer"):
         return nullcontext()
@@ -104,7 +107,7 @@ def whole_metrics(trainer: Any, inputs: Mapping[str, Any], parts: Parts) -> Iter
     with _on_this_rank(trainer) as metrics:
         yield
     parts.clear()
-    parts.update((name, [(each, weights.get(name, 1)) for each in values]) for name, values in metrics.items())
+    parts.update((name, [(value, weights.get(name, 1)) for value in values]) for name, values in metrics.items())
 
 
 @contextmanager
@@ -125,15 +128,15 @@ def recorded_metrics(trainer: Any, inputs: Mapping[str, Any], recording: Recordi
 
 
 def merge_metrics(trainer: Any, recordings: Sequence[Recording], parts: Parts) -> None:
-    """Give the trainer the metrics of a batch: those in ``parts``, of its microbatches and of the other ranks."""
+    """Merge a batch's metrics from ``parts``, its microbatches and the other ranks, and give them to the trainer."""
     for name in recordings[0].notes["metrics"] if recordings else ():
-        parts[name] = [each.notes["metrics"][name] for each in recordings]
-    everyones: list[Any] = [parts]
+        parts[name] = [recording.notes["metrics"][name] for recording in recordings]
+    by_rank: list[Any] = [parts]
     if has_own_loss(trainer) and trainer.accelerator.num_processes > 1:
-        everyones *= trainer.accelerator.num_processes
-        dist.all_gather_object(everyones, parts)
+        by_rank *= trainer.accelerator.num_processes
+        dist.all_gather_object(by_rank, parts)
     for name in parts:
-        found, logged = [pair for each in everyones for pair in each.get(name, ())], trainer._metrics["train"][name]
+        found, logged = [pair for rank in by_rank for pair in rank.get(name, ())], trainer._metrics["train"][name]
         total = sum(value * weight for value, weight in found if weight)
         if name == "num_tokens":
             trainer._total_train_tokens += total
@@ -148,7 +151,7 @@ def merge_metrics(trainer: Any, recordings: Sequence[Recording], parts: Parts) -
 
 
 def _weights(trainer: Any, inputs: Mapping[str, Any]) -> dict[str, int]:
-    """Return what each known metric is a mean over. The check cannot find out, since many of them start at zero."""
+    """Return the count that each known metric is a mean over. A check cannot tell, since many metrics start at zero."""
     weights = {"num_tokens": 1}
     if is_a(trainer, "SFTTrainer") and (labels := num_labels(inputs, shifts=True)) is not None:
         weights |= dict.fromkeys(("entropy", "mean_token_accuracy"), labels)
@@ -161,8 +164,8 @@ def _weights(trainer: Any, inputs: Mapping[str, Any]) -> dict[str, int]:
         weights |= dict.fromkeys(_EXTREME_CLIP_RATIOS, completions)
         weights |= dict.fromkeys(("entropy", "kl"), tokens)
     elif is_a(trainer, "DPOTrainer") and "completion_mask" in inputs:
-        chosen, rejected = (int(each.sum()) for each in inputs["completion_mask"][:, 1:].chunk(2))
-        rewards = (f"rewards/{each}" for each in ("chosen", "rejected", "accuracies", "margins"))
+        chosen, rejected = (int(mask.sum()) for mask in inputs["completion_mask"][:, 1:].chunk(2))
+        rewards = (f"rewards/{name}" for name in ("chosen", "rejected", "accuracies", "margins"))
         weights |= dict.fromkeys((*rewards, "logps/chosen", "logps/rejected"), len(inputs["input_ids"]))
         weights |= {"logits/chosen": chosen, "logits/rejected": rejected}
         weights |= {"entropy": chosen + rejected, "mean_token_accuracy": chosen}

@@ -33,7 +33,7 @@ class AsynchronousLoop(Tool):
     Only a batch that goes through `backward`, which needs the ``loss`` function, can have the fast path.
 
     Raises:
-        ValueError: the accelerator asks for something that the rule cannot do.
+        ValueError: The accelerator asks for something that the update rule cannot do.
     """
 
     words = Words(
@@ -67,16 +67,16 @@ class AsynchronousLoop(Tool):
         self._is_in_backward = False
         self._accelerator, self._model, self._optimizer = accelerator, model, optimizer
         self._clip = given.get("clip_grad_norm")
-        self._norm = math.nan  # in the last update that told it
+        self._norm = math.nan  # the latest gradient norm that an update has reported
         own_loss = ToolLoss(self._loss, partial(UserCode.of, loss), self)
         self.engine = Wavelet(self._unwrapped, optimizer.optimizer, own_loss, **given)
-        self._step: Any = None  # a batch between its forward and its backward
+        self._step: Any = None  # the greenlet of a batch between its forward and its backward
         self._is_left_out = False  # whether gradients were cleared since that forward
         self._num_open = 0  # batches since the last update
-        self._is_updated = False  # and optimizer.step() has not followed
+        self._is_updated = False  # whether the waves have updated, and optimizer.step() has not followed yet
         self._ended: deque[Step] = deque(maxlen=2)  # the last batches that an update followed
         self._forward, self._plain_zero_grad = model.forward, optimizer.zero_grad
-        for each in (
+        for replacement in (
             replaced(model, "forward", self._run),
             replaced(accelerator, "backward", self._backward),
             replaced(accelerator, "clip_grad_norm_", self._check_clip),
@@ -88,7 +88,7 @@ class AsynchronousLoop(Tool):
             replaced(optimizer, "step", as_step_of(optimizer, self._follow)),
             replaced(optimizer, "zero_grad", self._zero_grad),
         ):
-            stack.enter_context(each)
+            stack.enter_context(replacement)
         stack.callback(self._leave_out)
 
     @property
@@ -140,7 +140,7 @@ class AsynchronousLoop(Tool):
         if self._is_in_backward:  # the loss function calls the loop's model, and not the one that it is given
             return self._replica(*args, **kwargs)
         self._begin_batch()
-        if self._step is not None:  # once more for the same loss
+        if self._step is not None:  # a further forward for the same loss
             return self._replica(*args, **kwargs)
         self._step = greenlet(self.engine.step)  # which runs until `_loss` has the outputs
         return self._resumed((args, kwargs))
@@ -198,7 +198,7 @@ class AsynchronousLoop(Tool):
         """Discard a forward that no backward has followed."""
         step, self._step, self._is_left_out = self._step, None, False
         if step is not None:
-            with suppress(Exception):  # it comes back from there
+            with suppress(Exception):  # the greenlet raises the thrown error again
                 step.throw(RuntimeError("a forward was given no backward"))
 
     def _resumed(self, value: Any) -> Any:
@@ -209,10 +209,13 @@ class AsynchronousLoop(Tool):
             raise
 
     def _check_clip(self, _: Any, max_norm: float, norm_type: float = 2) -> Tensor:
-        """The norm in the update before, which is there already; the first is waited for."""
+        """Stand in for ``clip_grad_norm_``: check its arguments, and return the previous update's gradient norm.
+
+        That norm is ready without waiting. Only the first update waits for its own norm.
+        """
         if max_norm != self._clip or norm_type != 2:
             raise ValueError(f"the waves clip: give Waves(…, clip_grad_norm={max_norm}).")
-        if self._ended and (norm := self._ended[0].grad_norm) is not None:  # as of an epoch's last, with fewer batches
+        if self._ended and (norm := self._ended[0].grad_norm) is not None:  # an epoch's short last update has None
             self._norm = norm
         return torch.tensor(self._norm)
 
@@ -225,7 +228,7 @@ def _reaches(loss: LossFunction, *models: nn.Module) -> bool:
 
 
 def _wrapped_like(model: nn.Module, replica: nn.Module) -> nn.Module:
-    """A loss may ask for ``model.module``. So the replica of what DDP wraps gets a wrapper that only calls it."""
+    """If ``model`` is DDP, give the replica a wrapper that only calls it, since a loss may use ``model.module``."""
     if not isinstance(model, nn.parallel.DistributedDataParallel):
         return replica
     wrapper = object.__new__(type(model))

@@ -31,7 +31,7 @@ class AsynchronousLightningSteps(Tool):
     """Takes over the strategy's training step, backward and optimizer step.
 
     Raises:
-        ValueError: the module or the Trainer asks for something that the rule cannot do.
+        ValueError: The module or the Trainer asks for something that the update rule cannot do.
     """
 
     words = Words(
@@ -85,7 +85,7 @@ class AsynchronousLightningSteps(Tool):
             )
         self._numbers = numbers
         self._num_open += 1
-        self._num_losses = 0  # of parts that gave one
+        self._num_losses = 0  # the parts of the batch for which the step returned a loss
         module.trainer.strategy.last_step = step = engine.step(batch)
         self._log_for(batch)
         if not self._num_losses:
@@ -149,7 +149,7 @@ class AsynchronousLightningSteps(Tool):
         looks = refuse_hidden_state(self._module, metrics_of(self._module)) if is_watched else nullcontext()
         with recording_logs(self._module, runtime, recording), looks:
             output = view.training_step(batch, *self._numbers)
-        if output is None:  # as Lightning has it, there is nothing to learn from these samples
+        if output is None:  # in Lightning this means that the samples are skipped
             if not rule_named(self.engine.update).whole_rounds:
                 raise ValueError(f"{self.engine.update!r} cannot leave out a batch for which training_step gives None.")
             recording.notes["weight"] = 0.0
@@ -158,7 +158,7 @@ class AsynchronousLightningSteps(Tool):
         return output
 
     def _log_for(self, batch: Any) -> None:
-        """Values that are logged now count by the samples of this batch, or part."""
+        """Make Lightning weigh the values that are logged next by the size of this batch, or part of a batch."""
         results: Any = self._module.trainer._results
         results.batch, results.batch_size = batch, None
 

@@ -38,11 +38,11 @@ class AsynchronousTrainerSteps(Tool):
     """Takes over the backward, the clipping and the optimizer step of a Trainer, until ``stack`` closes.
 
     Attributes:
-        is_trying: whether the loss runs only on a copy of the model, of which nothing is logged.
-        norm: returns the last gradient norm; None inside a loss.
+        is_trying: Whether the loss is running for a check on a copy of the model, so that nothing is logged.
+        norm: A function that returns the last gradient norm; None while the loss runs.
 
     Raises:
-        ValueError: the Trainer asks for something that the rule cannot do.
+        ValueError: The Trainer asks for something that the update rule cannot do.
     """
 
     words = Words(
@@ -82,7 +82,7 @@ class AsynchronousTrainerSteps(Tool):
             self._has_begun = True
         window, whole = trainer.current_gradient_accumulation_steps, trainer.args.gradient_accumulation_steps
         num_items, self._counts = trainer._num_items(inputs), num_items_in_batch is not None
-        if not trainer.model.training:  # since an evaluation
+        if not trainer.model.training:  # an evaluation has left it in eval mode
             trainer.model.train()
         step = self.engine.step(inputs)
         self.norm = lambda: step.grad_norm
@@ -105,7 +105,7 @@ class AsynchronousTrainerSteps(Tool):
         return {}
 
     def _user_code(self) -> UserCode:
-        """The ``training_step`` of a base class runs inside the loss too."""
+        """Locate the user's code, including any ``training_step`` of a base class, which runs inside the loss too."""
         step, compute_loss = self._trainer._base_training_step(), self._trainer.compute_loss
         return user_code(self._trainer, compute_loss if is_original(step, "transformers") else (compute_loss, step))
 
@@ -123,7 +123,7 @@ class AsynchronousTrainerSteps(Tool):
     def _loss(self, model: nn.Module, inputs: dict[str, Any]) -> Any:
         if not is_check_copy(self.engine, model):
             return self._part.loss(inputs)
-        # Such a check keeps its modes, and leaves the user's counters alone.
+        # A check's copy keeps its training modes, and must leave the trainer's metrics alone.
         with replaced(model, "train", lambda *_: model), trl.separate_metrics(self._trainer):
             loss, weight = self._step_until_backward(model, inputs, is_trying=True)
         return {"loss": loss, "weight": weight}
@@ -163,7 +163,7 @@ class AsynchronousTrainerSteps(Tool):
 
 
 def _has_loss_that_holds_model(trainer: Any) -> bool:
-    """Whether it is a loss of sentence-transformers, which ignores the replica that it is given."""
+    """Whether the trainer's loss comes from sentence-transformers, and so ignores the replica that it is given."""
     return is_defined_in(trainer.compute_loss, "sentence_transformers")
 
 

@@ -14,25 +14,25 @@ from wavelet.engine.asynchronous.hidden_state import plain_values
 
 
 class _InPlaceOf:
-    """Mixed into a layer's class: this is that layer, with the weights, buffers and mode of a wave's copy.
+    """A mixin that makes a view of the user's layer, with the weights, buffers and training mode of a replica.
 
-    All else is the layer's own, also if it changes later, as both have one ``__dict__``: hooks, lists, counters, the
-    trainer. So a forward finds and leaves there what it would without waves.
+    The view shares the layer's ``__dict__``, and so everything else, even if it changes later: hooks, lists, counters,
+    the trainer. A forward therefore reads and writes these as it would without waves.
     """
 
     _copy: ClassVar[Any]
     _theirs: ClassVar[nn.Module]
-    """Kept alive, as another layer could have the id of one that the user has replaced."""
+    """The user's layer. It is kept alive, or a new layer could reuse its id after the user has replaced it."""
     _parameters: ClassVar[Any]
     _modules: ClassVar[Any]
     _buffers = property(lambda self: self._copy._buffers)
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Any:
-        return type(cls._theirs)(*args, **kwargs)  # a slice of layers, say
+        return type(cls._theirs)(*args, **kwargs)  # as when a Sequential is sliced
 
     @property
     def training(self) -> bool:
-        """As the engine, or the loss, has set it for this wave."""
+        """The replica's training mode, as the engine or the loss has set it."""
         mode: bool = self._copy.training
         return mode
 
@@ -47,7 +47,7 @@ class _InPlaceOf:
         return super().__getattr__(name)  # type: ignore[misc]
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        return nn.Module.__call__(self._copy, *args, **kwargs)  # which has the engine's hooks, and comes to `_run`
+        return nn.Module.__call__(self._copy, *args, **kwargs)  # the replica runs the engine's hooks, and then `_run`
 
     def _run(self, *args: Any, **kwargs: Any) -> Any:
         return super().__call__(*args, **kwargs)  # type: ignore[misc]
@@ -60,11 +60,11 @@ class _InPlaceOf:
 
 
 class _Following(dict[str, Any]):
-    """The weights or layers that a layer has, as they are now, with those of a wave in their place.
+    """A mirror of a layer's ``_parameters`` or ``_modules``, with a wave's objects in place of the user's.
 
     Args:
-        theirs: the layer's.
-        mine: by the ids of the user's weights and layers, those that stand here for them.
+        theirs: The dict of the user's layer.
+        mine: The replacement for each of the user's weights and layers, by the id of the original.
     """
 
     def __init__(self, theirs: dict[str, Any], mine: dict[int, Any]) -> None:
@@ -73,7 +73,7 @@ class _Following(dict[str, Any]):
 
     def follow(self) -> None:
         """Before a forward: take over what the user has changed."""
-        seen = {name: id(each) for name, each in self._theirs.items()}
+        seen = {name: id(member) for name, member in self._theirs.items()}
         if seen != self._seen:
             self._seen = seen
             self.clear()
@@ -81,10 +81,10 @@ class _Following(dict[str, Any]):
 
 
 def view_of(module: nn.Module, copy: nn.Module) -> tuple[nn.Module, list[_Following]]:
-    """``module`` with the weights of ``copy``; and what must follow it before each forward."""
+    """Return a view of ``module`` with the weights of ``copy``, and the tables to ``follow()`` before each forward."""
     weights, layers = dict(copy.named_parameters()), dict(copy.named_modules())
     mine: dict[int, Any] = {id(theirs): weights.get(name, theirs) for name, theirs in module.named_parameters()}
-    left = metrics_of(module)  # which see all batches, and are known by their identity
+    left = metrics_of(module)  # metrics get no view: they see all batches, and are known by their identity
     holding = {name.partition("[")[0] for name, _ in plain_values(module, (nn.Module, nn.Parameter))}
     for name, theirs in module.named_modules():
         if name not in layers or theirs in left:
@@ -94,14 +94,14 @@ def view_of(module: nn.Module, copy: nn.Module) -> tuple[nn.Module, list[_Follow
         else:
             lists = [held.rpartition(".")[2] for held in holding if held.rpartition(".")[0] == name]
             mine[id(theirs)] = _layer_in_place_of(theirs, layers[name], mine, lists)
-    in_place: list[Any] = [each for each in mine.values() if isinstance(each, _InPlaceOf)]
-    tables: list[Any] = [held for each in in_place for held in (parameter_table(each), child_table(each))]
+    in_place: list[Any] = [view for view in mine.values() if isinstance(view, _InPlaceOf)]
+    tables: list[Any] = [held for view in in_place for held in (parameter_table(view), child_table(view))]
     return mine[id(module)], tables
 
 
 def metrics_of(module: nn.Module) -> set[nn.Module]:
-    """With their parts."""
-    found = (each.modules() for each in module.modules() if isinstance(each, (Metric, MetricCollection)))
+    """Return the torchmetrics objects in a module, with their submodules."""
+    found = (child.modules() for child in module.modules() if isinstance(child, (Metric, MetricCollection)))
     return set(itertools.chain(*found))
 
 
@@ -120,14 +120,14 @@ def _layer_in_place_of(theirs: nn.Module, copy: nn.Module, mine: dict[int, Any],
 
 
 def _entry(name: str, mine: dict[int, Any]) -> property:
-    """An attribute that holds layers or weights."""
+    """Return a property for a plain attribute that holds layers or weights. Reading it gives their replacements."""
     return property(
         lambda self: _replaced(vars(self)[name], mine), lambda self, value: vars(self).update({name: value})
     )
 
 
 def _replaced(value: Any, mine: dict[int, Any]) -> Any:
-    """With what stands in place of the user's weights and layers, also in lists, tuples and dicts."""
+    """Return ``value`` with the user's weights and layers replaced from ``mine``, also in lists, tuples and dicts."""
     if isinstance(value, dict):
         return {name: _replaced(item, mine) for name, item in value.items()}
     if type(value) in (list, tuple):
