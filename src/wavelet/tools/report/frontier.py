@@ -27,14 +27,13 @@ SYMBOLS: dict[PointKind, str] = {
 
 @dataclass(frozen=True)
 class Point:
-    """A way to train, as one mark in the frontier.
+    """One training configuration, as a point in the plot.
 
     Args:
-        name: its label.
-        kind: what it is.
-        step_bytes: its peak of step memory.
-        samples_per_second: its throughput.
-        measured: or predicted.
+        name: The point's label.
+        kind: The kind of configuration, which selects the marker.
+        step_bytes: The peak step memory.
+        measured: Whether the values were measured, and not predicted.
     """
 
     name: str
@@ -45,7 +44,7 @@ class Point:
 
 
 def frontier_figure(points: Sequence[Point], colours: Colours) -> dict[str, Any]:
-    """Throughput over step memory; the page's script puts the labels of ``meta`` where there is room."""
+    """Plot throughput against step memory. The page's script puts the labels in ``meta`` where there is room."""
     from plotly import graph_objects as go
 
     figure = go.Figure()
@@ -85,7 +84,7 @@ def frontier_figure(points: Sequence[Point], colours: Colours) -> dict[str, Any]
 
 
 def gain_in_words(points: Sequence[Point]) -> str | None:
-    """From which budget on two waves are predicted to be faster than one; None where neither was predicted."""
+    """Say from which budget on two waves are predicted to beat one; None if either prediction is missing."""
     alone = next((point for point in points if point.kind == "one wave" and not point.measured), None)
     plans = [point for point in points if point.kind == "plan" and not point.measured]
     if alone is None or not plans:

@@ -20,14 +20,14 @@ def available_cores() -> int:
 
 
 def threads_of_rank(num_ranks: int) -> int:
-    """The intra-op threads of each of so many ranks that share those cores."""
+    """Return the intra-op threads per rank, if ``num_ranks`` ranks share the available cores."""
     return max(1, available_cores() // num_ranks)
 
 
 def busy_seconds(cores: Collection[int]) -> float:
-    """For how long these cores have worked so far, for anyone, the system's work for the network included.
+    """Return the total busy time of these cores, for all processes and the kernel, including its network work.
 
-    Counted in hundredths of a second; where the system does not count, the time that this process has used.
+    The resolution is a hundredth of a second. Without ``/proc/stat``, the result is this process's CPU time.
     """
     try:
         lines = Path("/proc/stat").read_text(encoding="utf-8").splitlines()

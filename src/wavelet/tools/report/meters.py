@@ -1,7 +1,7 @@
-"""Measuring the time and the peak memory of some work. On a CPU only the pool counts bytes.
+"""Measures the time and the peak memory of a function call. On a CPU, only Wavelet's pool allocator counts bytes.
 
-Torch's native allocator keeps a pool for each stream. The host frees one batch's tensors before it launches the next on
-another stream, so the most that is allocated hardly grows with a second stream, whereas the most that is reserved does.
+On a GPU, torch's native allocator keeps a pool for each stream. The host frees one batch's tensors before it launches
+the next batch on another stream, so a second stream hardly raises the allocated peak, but does raise the reserved peak.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def seconds_of(work: Callable[[], object], device: torch.device | None = None) -
 
 
 def begin_peak(device: torch.device) -> int | None:
-    """Let the peak start anew, and return the bytes that are allocated now; None if nothing counts them."""
+    """Reset the peak, and return the bytes that are allocated now; None if no allocator counts them."""
     if device.type == "cuda":
         torch.cuda.reset_peak_memory_stats(device)
         return torch.cuda.memory_allocated(device)
@@ -40,7 +40,7 @@ def begin_peak(device: torch.device) -> int | None:
 
 
 def read_peak(device: torch.device, *, reserved: bool = False) -> int:
-    """Return the most bytes since `begin_peak`. With ``reserved``, all that a GPU's allocator has held counts."""
+    """Return the peak bytes since `begin_peak`. With ``reserved``, a GPU gives its reserved and not allocated peak."""
     if device.type == "cuda":
         return torch.cuda.max_memory_reserved(device) if reserved else torch.cuda.max_memory_allocated(device)
     stats = allocator.pool_stats()
@@ -56,7 +56,7 @@ def added_bytes(work: Callable[[], object], device: torch.device, *, reserved: b
 
 
 def most_reserved(work: Callable[[], object], device: torch.device) -> int | None:
-    """Run some work, and return the most bytes beyond those of the tensors at its start; None on another device.
+    """Run some work, and return a GPU's peak reserved bytes beyond the tensors at the start; None without a GPU.
 
     That work should not be timed, since it starts with an empty cache.
     """

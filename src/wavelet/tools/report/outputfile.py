@@ -12,12 +12,11 @@ class OutputFile:
     """A file that will be written at the end of some work.
 
     Args:
-        path: where to write.
-        force: overwrite a file that is there already.
+        force: Whether to overwrite an existing file.
 
     Raises:
-        ValueError: the folder does not exist or cannot be written, `path` is no possible name, a folder, a device or
-            a pipe, or a file without `force`.
+        ValueError: The folder does not exist or cannot be written. Or `path` is an invalid name, a folder, a device or
+            a pipe, or an existing file without `force`.
     """
 
     def __init__(self, path: Path, *, force: bool = False) -> None:
@@ -41,11 +40,11 @@ class OutputFile:
             raise ValueError(f"{path}: the folder {folder} cannot be written ({error.strerror})") from error
 
     def write_text(self, text: str) -> None:
-        """Write a text. What UTF-8 cannot hold, as in some names of files, is written as JSON reads it back."""
+        """Write text as UTF-8. Characters that it cannot encode, as in some file names, become JSON's escapes."""
         self.write_with(lambda part: part.write_text(text, encoding="utf-8", errors="backslashreplace"))
 
     def write_with(self, write: Callable[[Path], object]) -> None:
-        """Let ``write`` fill a file beside this one, then rename that, so that a reader never sees half of it."""
+        """Let ``write`` fill a temporary file, then rename it to `path`, so that a reader never sees half a file."""
         part = self._part()
         try:
             write(part)
@@ -54,7 +53,7 @@ class OutputFile:
             part.unlink(missing_ok=True)
 
     def _part(self) -> Path:
-        """The file that is written first."""
+        """Return the path of the temporary file, which lies beside the final file."""
         return self.path.with_name(f".{self.path.name}.{os.getpid()}")
 
 

@@ -20,16 +20,17 @@ from wavelet.waves.memory.profile import block_table
 from wavelet.waves.schedules import Schedule
 
 UNITS = {"saved": "MiB", "grads": "MiB", "peak fwd": "MiB", "peak bwd": "MiB", "fwd": "ms", "bwd": "ms"}
-"""Of the columns of the block table."""
+"""The unit of each column of the block table."""
 
 
 class RunSummary(NamedTuple):
     """What a finished run measured.
 
     Args:
-        samples_per_second: the steady speed, as the terminal shows it.
-        is_replayed: whether the page's plan and timeline are those of a copy that ran afterwards.
-        accuracy, macro_f1, classes: of a classifier.
+        samples_per_second: The steady speed, as the terminal shows it.
+        is_replayed: Whether the page's plan and timeline come from a copy that ran afterwards.
+        accuracy, macro_f1: A classifier's validation scores; None for any other model.
+        classes: The names of a classifier's classes.
     """
 
     samples_per_second: float
@@ -45,18 +46,18 @@ class RunSummary(NamedTuple):
 
 @dataclass(frozen=True)
 class Page:
-    """What a page shows.
+    """The contents of the HTML report of a plan or a run.
 
     Args:
-        title: the name of the job.
-        plan: the plan.
-        spans: of a run, or as the plan predicts them.
-        measured: whether they are of a run.
-        points: marks of the frontier.
-        about: machine, versions, command and the like.
-        sentences: the verdict, for the top of the page.
-        run: the results of the run that the page reports, if there was one.
-        usages: the memory and the cores of one wave and of two, if they were recorded.
+        title: The name of the job.
+        plan: The memory plan.
+        spans: The spans of the timeline.
+        measured: Whether the spans were measured in a run, and not predicted by the plan.
+        points: The points in the plot of throughput against step memory.
+        about: Labelled facts such as the machine, the versions and the command.
+        sentences: The conclusions for the top of the page.
+        run: The results of the run that the page reports, or None.
+        usages: The memory and the busy cores over time with one wave and with two, if they were recorded.
     """
 
     title: str
@@ -79,7 +80,7 @@ class Number(NamedTuple):
 
 
 def render_page(page: Page) -> str:
-    """One HTML document that loads nothing."""
+    """Return the report as a self-contained HTML document."""
     if page.plan.update == "synchronous":
         page = dataclasses.replace(page, spans=_renumbered(page.spans))
     return render(
@@ -103,7 +104,7 @@ def render_page(page: Page) -> str:
 
 
 def _figures(page: Page) -> dict[str, object]:
-    """What the page's script draws: each figure in both schemes, and what the timeline shows first."""
+    """Return the data for the page's script: each figure in light and dark, and the timeline's initial ranges."""
     figures = {"timeline": in_both_schemes(lambda colours: timeline_figure(page.plan, page.spans, colours))}
     if page.run and (losses := page.run.losses):
         figures["losses"] = in_both_schemes(lambda colours: loss_figure(losses, colours))
@@ -173,7 +174,7 @@ def _numbers_of_plan(page: Page) -> list[Number]:
 
 
 def _gain(page: Page, rate: float | None) -> Number | None:
-    """The speed over one wave's, both measured or both predicted."""
+    """Return the speedup over one wave, from two measured or two predicted speeds; None if there is no such pair."""
     plan = page.plan
     measured = next((point for point in page.points if point.kind == "one wave" and point.measured), None)
     if rate is not None and measured is not None:
@@ -205,12 +206,12 @@ def in_both_schemes(draw: Callable[[Colours], dict[str, Any]]) -> dict[str, dict
 
 
 def render(kind: str, series: Mapping[str, Callable[[Colours], Sequence[str]]], **fields: Any) -> str:
-    """One HTML document that loads nothing.
+    """Fill in a page's template, and return a self-contained HTML document.
 
     Args:
-        kind: of the page: its template is ``page.KIND.html.jinja``, and its script ``page.KIND.js``.
-        series: colours that only this page has: number i of *name* is there as ``--name-i``.
-        fields: what the template shows, among them ``page``, with a title, and ``figures``, for the script.
+        kind: The kind of page. Its template is ``page.KIND.html.jinja``, and its script is ``page.KIND.js``.
+        series: The page's own lists of colours, by name. Colour i of *name* becomes the CSS variable ``--name-i``.
+        fields: The template's variables. They include ``page``, which has a title, and ``figures`` for the script.
     """
     from jinja2 import Environment, FileSystemLoader, StrictUndefined
     from markupsafe import Markup
@@ -233,7 +234,7 @@ def render(kind: str, series: Mapping[str, Callable[[Colours], Sequence[str]]], 
 
 
 def _variables(colours: Colours, series: Mapping[str, Callable[[Colours], Sequence[str]]]) -> dict[str, str]:
-    """The colours of a scheme by the names that the style knows them by."""
+    """Return the colours of a scheme by the names of their CSS variables."""
     roles = {role: colour for role, colour in dataclasses.asdict(colours).items() if isinstance(colour, str)}
     numbered = {
         f"{name}-{index}": colour for name, found in series.items() for index, colour in enumerate(found(colours))

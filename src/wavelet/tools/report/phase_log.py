@@ -29,7 +29,7 @@ class Stopwatch:
         self._totals, self._before, self._start = totals, dict(totals), time.perf_counter()
 
     def seconds(self) -> float:
-        """All of the time."""
+        """The seconds since the stopwatch was made."""
         return time.perf_counter() - self._start
 
     def by_phase(self) -> dict[Phase, float]:
@@ -46,7 +46,7 @@ class PhaseLog:
     """Prints a line when a phase first begins. Give its `surround` to `wavelet._utils.phases.listening`.
 
     Attributes:
-        seconds: the time of each phase so far, without that of the phases inside it.
+        seconds: The time spent in each phase so far, excluding the phases nested in it.
     """
 
     def __init__(self) -> None:
@@ -65,7 +65,7 @@ class PhaseLog:
 
     @contextmanager
     def shown_on(self, bar: Bar) -> Iterator[None]:
-        """Inside, `bar` is on the screen, and names the current phase."""
+        """Show the current phase on the progress bar `bar` while this context is active."""
         self._bar = bar
         try:
             yield

@@ -40,7 +40,7 @@ class LossLog:
     """Writes the step and the mean loss since the previous line to output that is not a terminal.
 
     Args:
-        total: the last step of the run; None if that is not known.
+        total: The number of the run's last step, or None if it is unknown.
     """
 
     def __init__(self, total: int | None) -> None:
@@ -68,10 +68,10 @@ class LossLog:
 
 
 class Bar:
-    """One bar on standard error, with the time left and a note behind it. It is silent where that is no terminal.
+    """A progress bar on standard error, with the time left and a note. It is hidden unless that is a terminal.
 
     Args:
-        total: how many steps make it full; None if that is not known.
+        total: The number of steps that fill the bar, or None if it is unknown.
     """
 
     def __init__(self, title: str, total: float | None) -> None:
@@ -97,7 +97,7 @@ class Bar:
 
     @contextlib.contextmanager
     def aside(self) -> Iterator[None]:
-        """Inside, the bar is off the screen, so that standard output can be printed to."""
+        """Temporarily take the bar off the screen, so that standard output can be printed to."""
         self.__exit__(None, None, None)
         try:
             yield

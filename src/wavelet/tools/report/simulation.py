@@ -26,7 +26,7 @@ def display_name(strategy: str) -> str:
 
 
 def outcome_table(title: str, outcomes: Sequence[Outcome]) -> Table:
-    """One row a strategy: those that exchange every iteration, then those that do not."""
+    """Return a table with a row per strategy. Those that exchange gradients precede those that exchange weights."""
     table = Table(title, _COLUMNS, numbers=_COLUMNS[1:])
     for section, chosen in enumerate(_divided(outcomes)):
         if section:
@@ -44,10 +44,10 @@ def outcome_table(title: str, outcomes: Sequence[Outcome]) -> Table:
 
 
 def efficiency_table(rows: Sequence[Sequence[Outcome]]) -> Table:
-    """Efficiency of each strategy over the number of ranks.
+    """Return a table of each strategy's efficiency at each number of ranks.
 
     Args:
-        rows: for each number of ranks, the same strategies.
+        rows: For each number of ranks, the outcomes of the same strategies in the same order.
     """
     numbers = [str(row[0].num_ranks) for row in rows]
     table = Table("Efficiency over ranks", ("strategy", *numbers), numbers=numbers)
@@ -57,10 +57,10 @@ def efficiency_table(rows: Sequence[Sequence[Outcome]]) -> Table:
 
 
 def bandwidth_table(rows: Sequence[tuple[float, Sequence[Outcome]]]) -> Table:
-    """Samples a second of each strategy over the bandwidth between hosts.
+    """Return a table of each strategy's samples per second at each bandwidth between hosts.
 
     Args:
-        rows: bytes a second, and the same strategies.
+        rows: Pairs of a bandwidth in bytes per second and the outcomes of the same strategies in the same order.
     """
     rates = [rate_text(rate) for rate, _ in rows]
     table = Table("Samples/s over bandwidths", ("strategy", *rates), numbers=rates)
@@ -70,7 +70,7 @@ def bandwidth_table(rows: Sequence[tuple[float, Sequence[Outcome]]]) -> Table:
 
 
 def areas_sentence(areas: Sequence[Area]) -> str:
-    """Which strategy to take at which bandwidths."""
+    """Return a sentence that recommends a strategy for each range of bandwidths."""
     parts = []
     for area in areas:
         first, last = rate_text(area.first), rate_text(area.last)
@@ -83,7 +83,7 @@ def areas_sentence(areas: Sequence[Area]) -> str:
 
 
 def divided_table(rates: Mapping[int, Mapping[str, float]], stages: int) -> Table:
-    """Samples a second of each way to train a model that must be divided, over the number of ranks."""
+    """Return a table of samples per second, by method and number of ranks, for a model divided into ``stages``."""
     numbers = list(map(str, rates))
     table = Table(f"Samples/s, divided in {stages}", ("", *numbers), numbers=numbers)
     for way in next(iter(rates.values())):
@@ -92,7 +92,7 @@ def divided_table(rates: Mapping[int, Mapping[str, float]], stages: int) -> Tabl
 
 
 def epochs_sentence(to_pay: float, num_ranks: int, stages: int) -> str:
-    """When a pipeline is to be taken though each rank could hold the model."""
+    """Say when a pipeline beats data parallelism. ``to_pay`` is the ratio of epochs at which the two break even."""
     return (
         f"If a rank can hold the model, pipelines of {stages} are sooner done than data parallelism where {num_ranks} "
         f"ranks need more than {to_pay:.2f} times the epochs of {num_ranks // stages}."
@@ -100,7 +100,7 @@ def epochs_sentence(to_pay: float, num_ranks: int, stages: int) -> str:
 
 
 def verdict(outcomes: Sequence[Outcome]) -> list[str]:
-    """Which is the fastest: of those that exchange every iteration, and of those that do not."""
+    """Return sentences that name the fastest strategy that exchanges gradients, and the fastest for weights."""
     kept_up = [outcome for outcome in outcomes if outcome.late == 1]
     every, seldom = (min(chosen, key=lambda outcome: outcome.seconds) for chosen in _divided(kept_up))
     sentences = [
@@ -132,7 +132,7 @@ def _divided(outcomes: Sequence[Outcome]) -> tuple[list[Outcome], list[Outcome]]
 
 
 def _ms(seconds: float) -> str:
-    """With four digits; what is less than a thousandth of a millisecond is rounding."""
+    """Format seconds as milliseconds with four digits. A microsecond or less is rounding, and shows as 0."""
     return significant(seconds * 1e3) if seconds > 1e-6 else "0"
 
 
@@ -151,9 +151,9 @@ _PART_ROLES = ("forward", "backward", "wait")
 
 
 def colours_of(names: Sequence[str], colours: Colours) -> dict[str, str]:
-    """Of each strategy."""
+    """Return the colour of each named strategy."""
     found = {"Wavelet (K=1)": colours.wave(2), "Wavelet (K=3)": colours.wave(1)}
-    if DEFAULT in names:  # it takes the accent
+    if DEFAULT in names:  # the default strategy takes the accent colour
         found["Wavelet (K=2)"] = colours.ready
     others = cycle([colours.wave(3), colours.wave(1), colours.wave(2), colours.ready])
     for name in names:
@@ -164,7 +164,7 @@ def colours_of(names: Sequence[str], colours: Colours) -> dict[str, str]:
 
 
 def parts_figure(outcomes: Sequence[Outcome], colours: Colours) -> dict[str, Any]:
-    """One bar a strategy: milliseconds of an iteration, stacked by what they are spent on."""
+    """Draw a stacked bar per strategy: an iteration's milliseconds of compute, exposed communication and waiting."""
     from plotly import graph_objects as go
 
     figure = go.Figure()
@@ -197,14 +197,14 @@ def parts_figure(outcomes: Sequence[Outcome], colours: Colours) -> dict[str, Any
 
 
 def _label(name: str) -> str:
-    """In short lines."""
+    """Wrap a strategy's name into short lines of HTML."""
     return "<br>".join(
         html.escape(line, quote=False) for line in wrap(name.replace("(", " (", 1).replace("  ", " "), 18)
     )
 
 
 def efficiency_figure(rows: Sequence[Sequence[Outcome]], colours: Colours) -> dict[str, Any]:
-    """Efficiency over the number of ranks, one line a strategy."""
+    """Plot efficiency against the number of ranks, with a line per strategy."""
     counts = [float(row[0].num_ranks) for row in rows]
     hover = [[f"{row[0].num_ranks} ranks, efficiency {outcome.efficiency:.2f}" for outcome in row] for row in rows]
     values = [[outcome.efficiency for outcome in row] for row in rows]
@@ -216,12 +216,11 @@ def efficiency_figure(rows: Sequence[Sequence[Outcome]], colours: Colours) -> di
 
 
 def bandwidth_figure(rows: Sequence[tuple[float, Sequence[Outcome]]], own: float, colours: Colours) -> dict[str, Any]:
-    """Efficiency over the bandwidth between hosts, one line a strategy, on areas in the colour of that to take.
+    """Plot each strategy's efficiency against bandwidth, on a background in the recommended strategy's colour.
 
     Args:
-        rows: bytes a second, and the strategies there.
-        own: the cluster's own bytes a second, which are marked.
-        colours: of the scheme.
+        rows: Pairs of a bandwidth between hosts, in bytes per second, and the strategies' outcomes at that bandwidth.
+        own: The cluster's own bandwidth in bytes per second, which a vertical line marks.
     """
     rates = [rate * 8 / 1e6 for rate, _ in rows]
     found = [row for _, row in rows]
@@ -255,7 +254,7 @@ def bandwidth_figure(rows: Sequence[tuple[float, Sequence[Outcome]]], own: float
 
 
 def _border(rates: Sequence[float], rate: float, side: int) -> float:
-    """Half way, on a scale of ratios, to the next rate on this side; the rate itself where there is none."""
+    """Return the geometric mean of a rate and its neighbour on ``side`` (-1 or 1), or the rate if it has none."""
     place = rates.index(rate) + side
     return math.sqrt(rate * rates[place]) if 0 <= place < len(rates) else rate
 
@@ -296,16 +295,16 @@ def _lines(
 
 @dataclass(frozen=True)
 class SimulationPage:
-    """What a page shows.
+    """The contents of the HTML report of a simulation.
 
     Args:
-        title: the model and the cluster.
-        cluster: that was simulated.
-        outcomes: of each strategy on it.
-        over_ranks: for each number of ranks, the strategies.
-        over_bandwidths: for each bandwidth in bytes a second, the strategies.
-        sentences: the verdict.
-        about: command, versions and the like.
+        title: The heading, which names the model and the cluster.
+        cluster: The simulated cluster.
+        outcomes: The outcome of each strategy on that cluster.
+        over_ranks: The strategies' outcomes for each number of ranks.
+        over_bandwidths: The strategies' outcomes for each bandwidth in bytes per second.
+        sentences: The conclusions, in words.
+        about: Labelled facts such as the command and the versions.
     """
 
     title: str
@@ -318,7 +317,7 @@ class SimulationPage:
 
 
 def render_simulation(page: SimulationPage) -> str:
-    """One HTML document that loads nothing."""
+    """Return the report as a self-contained HTML document."""
     own = page.cluster.inter.bytes_per_second
     names = [outcome.strategy for outcome in page.outcomes]
     return render(

@@ -20,22 +20,23 @@ from wavelet.waves.progress_events import Event
 Kind = Literal["forward", "backward", "turn", "wait"]
 
 Curve = list[tuple[float, int]]
-"""Steps: a moment, and the bytes from then on."""
+"""Memory as a step function: pairs of a time and the bytes that are held from then on."""
 
 _ORDER = ("waits", "starts", "forward_done", "left", "backward_done", "updates", "update_done")
 
 
 class TimelineSpan(NamedTuple):
-    """What a wave does for a while.
+    """An interval in which a wave does one kind of work on one batch, or waits.
 
     Args:
-        batch: its number.
-        wave: the batch's wave.
-        kind: ``wait`` is for a gate or for the turn.
-        block: that runs or is waited for; of a stretch of backward, the first; 0 for the turn and the wait for it.
-        start: in seconds from the beginning of the timeline.
-        end: likewise.
-        held: the most bytes that the batch holds meanwhile; None if the plan's profile says so.
+        batch: The batch's number.
+        wave: The index of the batch's wave.
+        kind: The activity. A ``turn`` is the communication and the update. A ``wait`` is for free memory at a block's
+            gate, or for the turn.
+        block: The block that runs or is waited for, counted from 1. A stretch of backward has its first block, and the
+            turn and the wait for it have 0.
+        start, end: The bounds of the interval, in seconds from the beginning of the timeline.
+        held: The most bytes that the batch holds meanwhile; None to take them from the plan's profile.
     """
 
     batch: int
@@ -48,12 +49,12 @@ class TimelineSpan(NamedTuple):
 
 
 def measured_spans(events: Iterable[Event], *, num_waves: int, num_blocks: int) -> list[TimelineSpan]:
-    """The spans between events, by the time at which they start.
+    """Return the spans between each batch's recorded events, sorted by their start.
 
     Args:
-        events: in any order.
-        num_waves: K; batch n belongs to wave n mod K.
-        num_blocks: L.
+        events: The recorded events, in any order.
+        num_waves: The number of waves. Batch n belongs to wave ``n % num_waves``.
+        num_blocks: The number of blocks in the model.
     """
     batches: defaultdict[int, list[Event]] = defaultdict(list)
     for event in events:
@@ -76,7 +77,7 @@ def _when(event: Event) -> tuple[float, int, int]:
 
 
 def _after(event: Event, num_blocks: int) -> tuple[Kind, int]:
-    """What a batch does from an event on."""
+    """Return the kind and the block of the span that begins at an event."""
     if event.what == "waits":
         return "wait", event.where
     if event.what == "starts":
@@ -87,7 +88,7 @@ def _after(event: Event, num_blocks: int) -> tuple[Kind, int]:
 
 
 def predicted_spans(plan: Plan, *, num_batches: int = 12) -> list[TimelineSpan]:
-    """The spans that a plan predicts, by the time at which they start."""
+    """Return the spans that a plan predicts, sorted by their start."""
     work = simulate(
         chain_of(plan.profile, plan.waves),
         plan.interlock,
@@ -108,7 +109,7 @@ def is_serial(spans: Iterable[TimelineSpan]) -> bool:
 
 
 def _waits(spans: Sequence[TimelineSpan], num_waves: int) -> Iterator[TimelineSpan]:
-    """The gaps in each batch's work, and before it, from when its wave and the caller's thread were both free."""
+    """Yield a wait for each gap in a batch's work, from when its wave and the caller's thread were both free."""
     batches: defaultdict[int, list[TimelineSpan]] = defaultdict(list)
     for span in _by_start(spans):
         batches[span.batch].append(span)
@@ -172,7 +173,7 @@ def level_at(curve: Curve, times: Iterable[float]) -> list[int]:
 MIB = 2**20
 SET_ASIDE = "set aside"
 NUM_SHOWN, NUM_SHOWN_NARROW = 5, 3
-"""Batches that the timeline shows before anybody pans."""
+"""How many batches the timeline shows at first, on a wide screen and on a narrow one."""
 
 
 def timeline_figure(plan: Plan, spans: Sequence[TimelineSpan], colours: Colours) -> dict[str, Any]:
@@ -206,7 +207,7 @@ def timeline_figure(plan: Plan, spans: Sequence[TimelineSpan], colours: Colours)
 
 
 def _areas(plan: Plan, spans: Sequence[TimelineSpan], colours: Colours, scale: float) -> list[Any]:
-    """What is always there, and on it what each wave's batch holds."""
+    """Return stacked areas: the memory that is always set aside, and on top the memory of each wave's batch."""
     from plotly import graph_objects as go
 
     curves = memory_curve(spans, plan.profile, plan.waves)
@@ -247,20 +248,20 @@ def _bars(plan: Plan, spans: Sequence[TimelineSpan], colours: Colours, scale: fl
     }
     traces: list[Any] = []
     for kind, colour in by_kind.items():
-        those = [span for span in spans if span.kind == kind and span.end > span.start]
+        drawn = [span for span in spans if span.kind == kind and span.end > span.start]
         traces.append(
             go.Bar(
-                base=[rounded(span.start * scale) for span in those],
-                x=[rounded((span.end - span.start) * scale) for span in those],
-                y=[span.wave for span in those],
+                base=[rounded(span.start * scale) for span in drawn],
+                x=[rounded((span.end - span.start) * scale) for span in drawn],
+                y=[span.wave for span in drawn],
                 orientation="h",
                 width=0.52,
                 marker={
                     "color": colour,
-                    "opacity": [0.86 if span.block % 2 == 0 and span.block else 1 for span in those],
+                    "opacity": [0.86 if span.block % 2 == 0 and span.block else 1 for span in drawn],
                     "line": {"width": 0},
                 },
-                hovertext=[_words(span, plan, scale, unit) for span in those],
+                hovertext=[_words(span, plan, scale, unit) for span in drawn],
                 hoverinfo="text",
             )
         )
@@ -276,7 +277,7 @@ def _bars(plan: Plan, spans: Sequence[TimelineSpan], colours: Colours, scale: fl
 
 
 def _begins(spans: Iterable[TimelineSpan]) -> list[TimelineSpan]:
-    """The first work on each batch."""
+    """Return the first forward span of each batch."""
     found: dict[int, TimelineSpan] = {}
     for span in spans:
         if span.kind == "forward" and span.block == 1:
@@ -298,7 +299,7 @@ def _words(span: TimelineSpan, plan: Plan, scale: float, unit: str) -> str:
 
 
 def views(spans: Sequence[TimelineSpan]) -> dict[str, list[float]]:
-    """Where the timeline begins and ends at first: on a wide screen, on a narrow one, and with everything."""
+    """Return the timeline's time ranges: the initial one on a wide and on a narrow screen, and the full range."""
     scale, _ = _time_unit(spans)
     begins = [span.start * scale for span in _begins(spans)]
     end = max((span.end for span in spans), default=0.0) * scale
@@ -333,12 +334,12 @@ def opening_in_words(plan: Plan, spans: Sequence[TimelineSpan], *, measured: boo
 
 
 def _opens_at(begins: Sequence[object]) -> int:
-    """The place of the first batch that is shown: a pipeline is full after a few."""
+    """Return the index of the first batch to show. A long timeline skips the batches that fill the pipeline."""
     return 2 if len(begins) > 2 + NUM_SHOWN else 0
 
 
 def _time_unit(spans: Sequence[TimelineSpan]) -> tuple[float, str]:
-    """Units in a second, and the unit: that in which a batch takes at least a few."""
+    """Return the units per second and the name of the time axis's unit, in which a batch takes at least a few."""
     end = max((span.end for span in spans), default=0.0)
     batches = len({span.batch for span in spans}) or 1
     return (1.0, "s") if end / batches > 3 else (1e3, "ms")

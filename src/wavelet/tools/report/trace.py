@@ -16,9 +16,8 @@ def trace_events(spans: Sequence[TimelineSpan], profile: Profile, num_waves: int
     """The JSON object of a trace: a track for each wave, and a counter of what each holds, in bytes.
 
     Args:
-        spans: of `measured_spans` or `predicted_spans`.
-        profile: says what a block holds.
-        num_waves: K.
+        spans: The result of `measured_spans` or `predicted_spans`.
+        profile: The memory profile, which gives the bytes that are held at each block.
     """
     events = [*_work(spans), *_counters(spans, profile, num_waves)]
     events.sort(key=lambda event: event["ts"])
@@ -58,5 +57,5 @@ def _counters(spans: Sequence[TimelineSpan], profile: Profile, num_waves: int) -
 
 
 def _microseconds(seconds: float) -> float:
-    """To the nanosecond, so that neighbours touch and never overlap."""
+    """Convert to microseconds, rounded to the nanosecond so that neighbouring spans touch and never overlap."""
     return round(seconds * 1e6, 3)

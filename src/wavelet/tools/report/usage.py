@@ -1,4 +1,4 @@
-"""Recording the allocated memory and the busy cores over time, for one wave and for two, and drawing them."""
+"""Records and plots the allocated memory and the busy cores over time, for one wave and for two."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ _MIB = 2**20
 
 
 class Usage(NamedTuple):
-    """What some work has used.
+    """Periodic readings of the memory and the CPU time that some work has used.
 
     Args:
-        seconds: of each reading, from the start.
-        allocated: the most bytes beyond those at the start, since the reading before.
-        processor_seconds: of all threads, from the start. A thread that spins while it waits counts as busy.
-        schedule: that of the work's last batch.
-        reserved: on a GPU, the most bytes that the allocator has held for it, which counts the pool of each stream.
+        seconds: The time of each reading, from the start.
+        allocated: The peak bytes since the previous reading, beyond the bytes at the start.
+        processor_seconds: The CPU time of all threads up to each reading. A thread that spin-waits counts as busy.
+        schedule: The description of the last batch's schedule.
+        reserved: On a GPU, the peak bytes that the allocator has reserved for the work, in the pools of all streams.
     """
 
     seconds: list[float]
@@ -88,10 +88,10 @@ def record_usage(work: Callable[[], object], device: torch.device) -> Usage:
 
 
 def usage_of_waves(job: Job, batches: Sequence[Any], **options: Any) -> dict[str, Usage]:
-    """Add up the gradients of whole batches in one wave and in two, in turn, and return each one's median round.
+    """Accumulate the gradients of whole batches with one wave and with two, and return the median round of each.
 
-    They overlap even where that does not pay. The job's model is run but not updated. The result is empty where no
-    allocator counts the bytes.
+    With two waves the batches overlap even where that does not pay. The job's model is run but not updated. The result
+    is empty where no allocator counts the bytes.
     """
     device = next(job.model.parameters()).device
     options = {"microbatches": 1, "autocast": job.autocast, "exchange": Alone(), **options}
