@@ -1,7 +1,8 @@
 """Compares the engine's gradient, time and memory with the plain loop's on one device, in this process.
 
-All ways use the same model and batches and make no update, so that they differ only in the forward and the backward.
-Only the paper's rule needs an optimizer, so it gets a copy of the model and SGD with a learning rate of zero.
+A *way* is the plain loop, or an engine with certain options. All ways use the same model and batches and make no
+update, so that they differ only in the forward and the backward. Only the paper's rule needs an optimizer, so it gets a
+copy of the model and SGD with a learning rate of zero.
 """
 
 from __future__ import annotations
@@ -35,15 +36,15 @@ _NUM_OVERLAPPED = 4
 """The batches whose mean gradient is compared under tick-tock. An engine's first two batches do not overlap."""
 _PRECISIONS = {None: "float32", torch.bfloat16: "bf16", torch.float16: "fp16"}
 _FP16_LOSS_SCALE = 1024.0
-"""It keeps small gradients from vanishing in float16, and lets those up to 64 stay finite."""
+"""This scale keeps small gradients from vanishing in float16, and lets gradients up to 64 stay finite."""
 
 
 @dataclass(frozen=True)
 class WayResult:
-    """What one way has given. The gradient's error is relative to the plain loop's, with dropout off.
+    """The measurements of one way. The gradient's error is relative to the plain loop's, with dropout off.
 
     An asynchronous rule has other gradients on purpose, so its error is None. On a GPU the allocator keeps a pool for
-    each stream, so only ``reserved_bytes`` shows what a second one costs.
+    each stream, so only ``reserved_bytes`` shows what a second stream costs.
     """
 
     way: str
@@ -58,7 +59,7 @@ class WayResult:
 
 
 class _Way:
-    """The plain loop, or an engine with some options."""
+    """The plain loop, or an engine with some options. With ``lifts``, the engine runs under `as_large_model`."""
 
     def __init__(
         self, job: Job, dtype: torch.dtype | None, engine: Wavelet | None = None, *, lifts: bool = False
@@ -82,21 +83,21 @@ class _Way:
         return _relative_error(self.gradient(batches[:1]), plain.gradient(batches[:1]))
 
     def gradient(self, batches: Sequence[Any]) -> Tensor:
-        """Return what is left in the model after these batches, with dropout off."""
+        """Run these batches with dropout off, and return what they leave in ``.grad`` as one flat tensor."""
         self._job.model.eval()
         try:
             self._run(batches)
         finally:
             self._job.model.train()
         parameters = (parameter for parameter in self._job.model.parameters() if parameter.requires_grad)
-        found = (torch.zeros_like(each) if each.grad is None else each.grad.to_dense() for each in parameters)
+        found = (torch.zeros_like(weight) if weight.grad is None else weight.grad.to_dense() for weight in parameters)
         return torch.cat([gradient.flatten().float().cpu() for gradient in found])
 
     def seconds(self, batches: Sequence[Any]) -> float:
         return seconds_of(partial(self._run, batches), self.device) / len(batches)
 
     def peak_bytes(self, batches: Sequence[Any]) -> int | None:
-        """Return the most that tensors add to the model's own; None on a CPU without the pool, which counts them."""
+        """Return the peak bytes beyond the model's own tensors; None on a CPU without the pool allocator."""
         self._job.model.zero_grad()
         return added_bytes(partial(self.seconds, batches), self.device)
 
@@ -114,7 +115,7 @@ class _Overlapping(_Way):
     """Exact tick-tock, whose batches belong to one update."""
 
     def gradient_error(self, batches: Sequence[Any], plain: _Way) -> float:
-        """The batches differ, since copies of one would hide memory that the next forward has overwritten."""
+        """Compare on distinct batches. Copies of one batch would hide memory that the next forward has overwritten."""
         overlapped = list(islice(cycle(batches), _NUM_OVERLAPPED))
         wanted = sum(plain.gradient([batch]) for batch in overlapped) / len(overlapped)
         return _relative_error(self.gradient(overlapped), torch.as_tensor(wanted))
@@ -139,7 +140,7 @@ class _Asynchronous(_Way):
 
 
 def check_device(job: Job, batches: Sequence[Any], rounds: int, tell: Callable[[str], object]) -> Iterator[WayResult]:
-    """Yield the outcomes in float32 and, on a GPU, under 16-bit autocast; ``tell`` hears what runs."""
+    """Yield each way's result in float32 and, on a GPU, under 16-bit autocast. ``tell`` gets progress messages."""
     is_gpu = next(job.model.parameters()).is_cuda
     for dtype in (None, _fast_half()) if is_gpu else (None,):
         precision = _PRECISIONS[dtype]
@@ -162,7 +163,7 @@ def check_device(job: Job, batches: Sequence[Any], rounds: int, tell: Callable[[
                     precision,
                     errors.get(name),
                     errors.get(name, 0.0) <= (TOLERANCE_IN_16_BITS if dtype else TOLERANCE_ON_GPU),
-                    Spread.of([1000 * each for each in times[name]]),
+                    Spread.of([1000 * seconds for seconds in times[name]]),
                     Spread.of(speedups(times[name], over=times[PLAIN])),
                     way.peak_bytes(batches),
                     "" if way.engine is None else str(way.engine.schedule),

@@ -22,7 +22,7 @@ from wavelet.tools.report.meters import seconds_of
 ENCODER, DECODER, T5 = "BERT, 12 layers", "Llama with LoRA, 30 layers", "T5, 6 + 6 layers"
 MODELS = ENCODER, DECODER, T5
 RESNET = "ResNet, 50 layers"
-"""It has the image kernels in place of skipping."""
+"""The model that uses the image kernels in place of skipping."""
 _LENGTHS = 12, 4, 6, 8
 _VOCABULARY = 100
 _WARM_UP = 3
@@ -61,7 +61,7 @@ def measure_host_time(name: str, rounds: int) -> HostTime:
 
 
 def on_more_cores(step: float, host: float, measured_cores: int, cores: int) -> float:
-    """Compute the time of a measured step on other cores, if all but its ``host`` time were shared perfectly."""
+    """Predict a measured step's time on ``cores`` cores, if all but its ``host`` time scaled perfectly."""
     return host + max(0.0, step - host) * measured_cores / cores
 
 

@@ -1,6 +1,6 @@
-"""Hosts on one machine: network namespaces joined by a switch, with links of a given rate and cores of their own.
+"""Simulates hosts on one machine, as bridged network namespaces with rate-limited links and their own cores.
 
-For measurements and tests of several ranks where there is only one machine, on Linux and as root.
+This lets benchmarks and tests run several ranks over a slow network. It needs Linux and root.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from typing import Any
 from wavelet._utils.text.quantities import bits_per_second
 
 INTERFACE = "eth0"
-"""What every host calls its link."""
+"""The name of the network interface in every host."""
 
 _MOST = 250
 _SECONDS_OF_BURST = 0.002
@@ -38,13 +38,13 @@ _SECONDS_IN_QUEUE = "50ms"
 
 @dataclass(frozen=True)
 class Host:
-    """One of the hosts.
+    """A simulated host.
 
     Args:
-        name: its network namespace.
-        address: its IPv4 address, which the other hosts reach.
-        interface: its link.
-        cores: those that its commands may run on; no other host has them unless there are fewer cores than hosts.
+        name: The name of the host's network namespace.
+        address: The IPv4 address at which the other hosts reach this host.
+        interface: The name of the host's network interface.
+        cores: The cores that the host's commands may run on. Hosts share cores only if there are more hosts than cores.
     """
 
     name: str
@@ -53,7 +53,7 @@ class Host:
     cores: tuple[int, ...]
 
     def command(self, argv: Sequence[str]) -> list[str]:
-        """`argv` as it is to be started here in order to run there."""
+        """Return the command line that runs `argv` in this host's namespace and on its cores."""
         cores = ",".join(map(str, self.cores))
         return ["ip", "netns", "exec", self.name, "taskset", "--cpu-list", cores, *argv]
 
@@ -62,24 +62,24 @@ class Host:
         return {"GLOO_SOCKET_IFNAME": self.interface, "OMP_NUM_THREADS": str(len(self.cores))}
 
     def sent_bytes(self) -> int:
-        """What has left the host so far, headers included."""
+        """Return the bytes that the host has sent so far, headers included."""
         (link,) = json.loads(ip("-netns", self.name, "-json", "-stats", "link", "show", "dev", self.interface))
         return int(link["stats64"]["tx"]["bytes"])
 
 
 class Hosts(Sequence[Host]):
-    """Hosts that live while this context does; leaving it ends all that runs in them and leaves nothing behind.
+    """A context manager that creates simulated hosts. On exit it kills their processes and removes the hosts.
 
-    Nothing of them is to be seen outside of their namespaces, and they reach nobody but each other. What a killed
-    process has left is removed at the next start.
+    The hosts are invisible outside their namespaces, and can reach only each other. Namespaces that a killed process
+    has left behind are removed at the next start.
 
     Args:
-        count: how many.
-        rate: of each link, for sending and for receiving, as ``"500mbit"``; None: no limit.
+        count: The number of hosts.
+        rate: The bandwidth of each link in each direction, such as ``"500mbit"``; None for no limit.
 
     Raises:
-        ValueError: `count` or `rate` makes no sense.
-        NetworkError: on entering, where `why_not` has a reason.
+        ValueError: `count` or `rate` is invalid.
+        NetworkError: On entering, if this machine cannot simulate hosts. `why_not` gives the reason.
     """
 
     def __init__(self, count: int, *, rate: str | None = None) -> None:
@@ -112,7 +112,7 @@ class Hosts(Sequence[Host]):
         ip("-netns", self._switch, "link", "set", f"port{number}", "down")
 
     def mend(self, number: int) -> None:
-        """Plug it in again."""
+        """Reconnect a host after `cut`."""
         ip("-netns", self._switch, "link", "set", f"port{number}", "up")
 
     def _make(self) -> None:
@@ -140,19 +140,19 @@ class Hosts(Sequence[Host]):
         return host
 
     def _limit(self, namespace: str, link: str) -> None:
-        """Let a link send at the rate; the switch's end is what the host receives."""
+        """Limit the rate at which one end of a link sends. The switch's end limits what the host receives."""
         if self._bits is None:
             return
         burst = max(round(self._bits / 8 * _SECONDS_OF_BURST), _LEAST_BURST)
-        # A packet larger than the burst would be cut into frames, by the cores that are to compute: a network card does
-        # that, and at higher rates packets are smaller than the burst.
+        # A packet larger than the burst would be cut into frames by the cores that should compute, whereas a real
+        # network card does that itself. At higher rates, packets are smaller than the burst anyway.
         ip("-netns", namespace, "link", "set", link, "gso_max_size", str(min(burst * 5 // 8, _LARGEST_PACKET)))
         limits = ("rate", f"{self._bits}bit", "burst", str(burst), "latency", _SECONDS_IN_QUEUE)
         tc("-netns", namespace, "qdisc", "add", "dev", link, "root", "tbf", *limits)
 
 
 def link_sent_bytes(interface: str) -> int:
-    """What has left this process's own host by `interface` so far, headers included."""
+    """Return the bytes that this process's host has sent through `interface` so far, headers included."""
     for line in Path("/proc/self/net/dev").read_text(encoding="utf-8").splitlines():
         name, _, counters = line.partition(":")
         if name.strip() == interface:
@@ -162,7 +162,7 @@ def link_sent_bytes(interface: str) -> int:
 
 @functools.cache
 def why_not() -> str | None:
-    """Why there can be no hosts here, as one clause; None where there can, which is found out by trying."""
+    """Try to create a host. Return a clause that says why this machine cannot, or None if it can."""
     if not sys.platform.startswith("linux"):
         return "network namespaces are a thing of Linux"
     for command, package in (("ip", "iproute2"), ("tc", "iproute2"), ("taskset", "util-linux")):
@@ -178,7 +178,7 @@ def why_not() -> str | None:
 
 
 def cores_of(number: int, count: int) -> tuple[int, ...]:
-    """The cores of one of `count` equal shares of those that this process has; too few of them go round."""
+    """Return share `number` of `count` equal shares of this process's cores. Too few cores are reused in turn."""
     cores = sorted(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else list(range(os.cpu_count() or 1))
     share = len(cores) // count
     return tuple(cores[number * share : (number + 1) * share]) if share else (cores[number % len(cores)],)
@@ -193,25 +193,25 @@ _numbers = itertools.count()
 
 
 class NetworkError(RuntimeError):
-    """A command of iproute2 failed; the message is what it said."""
+    """A command of iproute2 failed. The message has the last line of its error output."""
 
 
 def ip(*arguments: str) -> str:
-    """The output of the command `ip`.
+    """Run the command `ip`, and return its output.
 
     Raises:
-        NetworkError: it failed, or it is not there.
+        NetworkError: The command failed, or is not installed.
     """
     return _run("ip", *arguments)
 
 
 def tc(*arguments: str) -> str:
-    """The same for the command `tc`."""
+    """Run the command `tc`, and return its output. Raises `NetworkError` as `ip` does."""
     return _run("tc", *arguments)
 
 
 def sweep() -> None:
-    """Remove the namespaces, and end what runs in them, whose owner is no more."""
+    """Remove Wavelet's namespaces whose owning process has ended, and kill the processes in them."""
     for path in _FOLDER.glob("wavelet-*"):
         match = _NAME.fullmatch(path.name)
         if match and _started(int(match["pid"])) != int(match["started"]):
@@ -220,12 +220,12 @@ def sweep() -> None:
 
 
 class Namespaces:
-    """Namespaces that live while this context does; what a `kill -9` leaves is removed by the next ones.
+    """A context manager that owns network namespaces. `sweep` removes any that a `kill -9` leaves behind.
 
     A name carries its owner's process id and the time when that process started, so that nobody removes what is in use.
 
-    On leaving, all processes in them are killed. Ctrl-C, SIGTERM and SIGHUP leave too (SIGTERM and SIGHUP only where
-    the program has no handler of its own, and where the context is entered in the main thread).
+    On exit, all processes in the namespaces are killed. Ctrl-C, SIGTERM and SIGHUP exit the context too. The last two
+    do so only if the program has no handler of its own, and the context was entered in the main thread.
     """
 
     def __init__(self) -> None:
@@ -234,13 +234,13 @@ class Namespaces:
         self._names: list[str] = []
 
     def add(self, label: str) -> str:
-        """Make a namespace; gives its name, which ends in `label`.
+        """Create a namespace, and return its name, which ends in `label`.
 
         Raises:
-            NetworkError: it cannot be made.
+            NetworkError: The namespace cannot be created.
         """
         name = f"{self._prefix}-{label}"
-        self._names.append(name)  # first: an interrupt may come right after it is made
+        self._names.append(name)  # recorded first, since an interrupt may come right after the creation
         ip("netns", "add", name)
         return name
 
@@ -259,7 +259,7 @@ class Namespaces:
             self._signals.__exit__(None, None, None)
 
     def _remove_all(self) -> None:
-        if os.getpid() != self._owner:  # a forked child leaves too, and must not take its parent's away
+        if os.getpid() != self._owner:  # a forked child exits too, and must not remove its parent's namespaces
             return
         while self._names:
             with contextlib.suppress(NetworkError):  # it was never made
@@ -280,7 +280,7 @@ def _run(*command: str) -> str:
 
 
 def _started(pid: int) -> int | None:
-    """When a process started, in ticks since the machine did; None if there is no such process."""
+    """Return when a process started, in clock ticks since boot; None if there is no such process."""
     try:
         text = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
     except OSError:
@@ -293,7 +293,7 @@ def _remove(name: str) -> None:
     """End all processes in a namespace, then remove it with all its links.
 
     Raises:
-        NetworkError: there is no such namespace.
+        NetworkError: There is no such namespace.
     """
     end = time.monotonic() + _SECONDS_TO_DIE
     while (pids := ip("netns", "pids", name).split()) and time.monotonic() < end:
@@ -306,7 +306,7 @@ def _remove(name: str) -> None:
 
 @contextlib.contextmanager
 def _leaving_on_signals() -> Iterator[None]:
-    """Inside, signals that would end the process at once raise `SystemExit` instead, so that contexts are left."""
+    """Temporarily make unhandled SIGTERM and SIGHUP raise `SystemExit`, so that context managers clean up."""
 
     def leave(number: int, frame: FrameType | None) -> None:
         raise SystemExit(128 + number)
@@ -317,7 +317,7 @@ def _leaving_on_signals() -> Iterator[None]:
 
 @contextlib.contextmanager
 def _unless_interrupted() -> Iterator[None]:
-    """Inside, signals wait; they are raised at the end."""
+    """Defer SIGINT, SIGTERM and SIGHUP until the block ends."""
     waiting: list[int] = []
     with _handlers({number: lambda number, frame: waiting.append(number) for number in (signal.SIGINT, *_ENDING)}):
         yield
@@ -327,7 +327,7 @@ def _unless_interrupted() -> Iterator[None]:
 
 @contextlib.contextmanager
 def _handlers(wanted: dict[signal.Signals, Any]) -> Iterator[None]:
-    """Inside, these signals have these handlers; Python allows that in the main thread alone."""
+    """Temporarily install signal handlers. Outside the main thread, where Python forbids that, do nothing."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return

@@ -90,7 +90,7 @@ def _images(channels: int) -> Tensor:
 
 
 def _attention() -> Iterator[_Pair]:
-    """The heads are BERT's. Wavelet takes a call with dropout on every machine."""
+    """Yield attention with BERT's head sizes. It has dropout, with which Wavelet uses its kernel on every machine."""
     if (kernel := native_attention()) is None:
         return
     num_tokens, size = 256, 64
@@ -106,7 +106,7 @@ def _attention() -> Iterator[_Pair]:
 
 
 def _product() -> Iterator[_Pair]:
-    """The layer is BERT's first dense one, on the tokens of a short batch."""
+    """Yield the products of BERT's first feed-forward layer, on the tokens of a short batch."""
     if not products.is_faster_than_torch() or (kernel := products.native_product()) is None:
         return
     tokens, weight, gradient = torch.randn(512, 768), torch.randn(3072, 768), torch.randn(512, 3072)

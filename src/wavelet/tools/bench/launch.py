@@ -49,10 +49,10 @@ class Launch:
     """How to start one worker.
 
     Args:
-        module: its ``main`` calls `serve`.
-        task: the worker receives it through JSON, with paths as strings.
-        environment: all variables of the process.
-        host: the network namespace to run in, if any.
+        module: The module to run with ``python -m``. Its ``main`` must call `serve`.
+        task: The worker's task. It is sent as JSON, with paths as strings.
+        environment: All environment variables of the process.
+        host: The simulated host to run on, or None.
     """
 
     module: str
@@ -65,9 +65,9 @@ class Workers:
     """The processes of one system, which take their turns together. Leaving the context ends them.
 
     Args:
-        launches: one for each rank.
-        on_notice: called with the ``first_step`` and ``progress`` events of the first worker.
-        timeout: the seconds for which all workers may be silent; None for no limit.
+        launches: How to start each rank's worker.
+        on_notice: A callback for the ``first_step`` and ``progress`` events of the first worker.
+        timeout: The seconds for which all workers may be silent; None for no limit.
     """
 
     def __init__(
@@ -115,7 +115,7 @@ class Workers:
         """Wait until every worker has paused or sent its result, and return those events in the order of the ranks.
 
         Raises:
-            RunFailed: a worker failed, ended without a result, or exceeded the timeout. All have been ended.
+            RunFailed: A worker failed, ended without a result, or exceeded the timeout. All workers have been ended.
         """
         try:
             return self._receive()
@@ -222,7 +222,7 @@ def pause(event: str, **fields: Any) -> None:
     """In a worker, send an event and wait for the next turn.
 
     Raises:
-        BrokenPipeError: the benchmark has ended.
+        BrokenPipeError: The benchmark has ended.
     """
     send(event, **fields)
     if not sys.stdin.readline():

@@ -25,20 +25,20 @@ _SHORT = 10
 
 @dataclass(frozen=True)
 class BenchPlan:
-    """What every system does with a job.
+    """The settings with which every system is measured on a job.
 
     Args:
-        job: the job's name in tables.
-        spec: a built-in job or a job file.
-        batches: timed batches of a run, all processes together.
-        multiple: of which they and the warm-up are one, so that each wave and process has equally many.
-        warmup: batches before the clock starts, all processes together.
-        seed: of the first round; round r uses ``seed + r``.
-        batch_size: samples in one batch of one process; the job's own if None.
-        device: where all train.
-        ranks: processes of every system; 1: as many as suit it.
-        rate: of each rank's link; None: they share one host, and what is sent is not measured.
-        fine_tuning: the data and settings for a pretrained model.
+        job: The job's name in tables.
+        spec: The name of a built-in job, or the path of a job file.
+        batches: The number of timed batches in a run, over all processes.
+        multiple: A number that divides ``batches`` and ``warmup``, so that each wave and process gets equally many.
+        warmup: The number of batches before the clock starts, over all processes.
+        seed: The seed of the first round. Round r uses ``seed + r``.
+        batch_size: The samples in one batch of one process; None for the job's own.
+        device: The device on which all systems train.
+        ranks: The number of processes of every system. With 1, each system has as many as suit it.
+        rate: The bandwidth of each rank's link. With None the ranks share one host, and their traffic is not measured.
+        fine_tuning: The data and settings for a pretrained model.
     """
 
     job: str
@@ -60,9 +60,9 @@ class Measurement:
     """One run of one system: rates are over wall clock, memory is summed over processes.
 
     Args:
-        busy_seconds: for which the cores of a process worked in one batch, for it or for the network.
-        sent_bytes: of a process for one batch; computed if the ranks have no links of their own.
-        training_loss: of the first process; None where nothing is trained. As the two of the validation.
+        busy_seconds: The time per batch for which a process's cores were busy, including their work for the network.
+        sent_bytes: The bytes that a process sent per batch. They are computed if the ranks have no links of their own.
+        training_loss, validation_loss, validation_accuracy: The first process's results; None if nothing is trained.
     """
 
     system: System
@@ -90,11 +90,11 @@ class Failure:
 
 @dataclass
 class Results:
-    """What one job gave under one allocator.
+    """The measurements of all systems on one job under one allocator.
 
     Args:
-        systems: in the order of the first round.
-        measurements: runs, in the order in which they were made.
+        systems: The compared systems, in the order of the first round.
+        measurements: The runs, in the order in which they were made.
     """
 
     plan: BenchPlan
@@ -104,27 +104,27 @@ class Results:
     failures: list[Failure] = field(default_factory=list)
 
     def runs(self, system: System) -> list[Measurement]:
-        """Those of `system`."""
+        """Return the measurements of `system`."""
         return [run for run in self.measurements if run.system == system]
 
     def why_not(self, system: System) -> str | None:
-        """Why there are no numbers of `system`, which failed even if only once; None if there are."""
+        """Return why `system` has no results, or None if it has. A single failure voids all of its runs."""
         reasons = [failure.reason for failure in self.failures if failure.system == system]
         return reasons[-1] if reasons else None if self.runs(system) else "not run"
 
     def median(self, system: System | None, value: Callable[[Measurement], float | None]) -> float | None:
-        """Of a value over the runs of `system`; None if there are no numbers of it."""
+        """Return the median of ``value(run)`` over the runs of `system`; None if it has no results."""
         if system is None or self.why_not(system):
             return None
-        found = [each for each in map(value, self.runs(system)) if each is not None]
+        found = [figure for figure in map(value, self.runs(system)) if figure is not None]
         return median(found) if found else None
 
     def rate(self, system: System | None) -> float | None:
-        """Median samples a second."""
+        """Return the median samples per second of `system`; None if it has no results."""
         return self.median(system, lambda run: run.samples_per_second)
 
     def fastest(self, wanted: Callable[[System], bool]) -> System | None:
-        """The system with the highest median rate, among those wanted that have one."""
+        """Return the measured system with the highest median rate among those that `wanted` accepts, or None."""
         rates = {system: rate for system in self.systems if wanted(system) and (rate := self.rate(system)) is not None}
         return max(rates, key=lambda system: rates[system], default=None)
 
@@ -138,14 +138,14 @@ def calibrate(
     hosts: Sequence[Host] | None = None,
     on_event: Hear = lambda event: None,
 ) -> tuple[BenchPlan, dict[System, float]]:
-    """Short runs of some systems, of ten batches a rank at most.
+    """Run each system briefly, for about ten batches per rank at most, to choose the length of the timed runs.
 
     Args:
-        seconds: about how long a timed run of the fastest is to be; None: the plan keeps its batches.
+        seconds: The desired duration of the fastest system's timed run; None to keep the plan's number of batches.
 
     Returns:
-        `plan` with as many batches as are wanted but no fewer than now, and the samples a second of each system that
-        has not failed.
+        `plan` with enough batches for that duration, but no fewer than before, and the samples per second of each
+        system that has not failed.
     """
     short = replace(plan, batches=min(plan.batches, round_up(_SHORT * plan.ranks, plan.multiple)))
     rates, shortest = {}, math.inf
@@ -153,7 +153,7 @@ def calibrate(
         try:
             run = measure(system, short, 0, hosts, allocator=allocator, on_event=on_event, evaluate=False)
             rates[system], shortest = run.samples_per_second, min(shortest, run.seconds)
-        except RunFailed:  # which the turns will tell
+        except RunFailed:  # the timed rounds will report the failure
             pass
     if seconds is None or not rates:
         return plan, rates
@@ -166,16 +166,16 @@ def run_rounds(
     hosts: Sequence[Host] | None = None,
     on_run: Callable[[int, System, Event], None] = lambda number, system, event: None,
 ) -> None:
-    """Run all systems of `results` once a round, and add what they give.
+    """Run each system of `results` once per round, and add the measurements and failures to `results`.
 
     A system that fails is left out of the later rounds.
 
     Args:
-        hosts: where the ranks run; None: all here.
-        on_run: hears the number of the round, the system, and each run's events, the last being ``finish``.
+        hosts: The simulated host of each rank; None to run all ranks directly on this machine.
+        on_run: A callback that gets the round's number, the system and each event. A run's last event is ``finish``.
 
     Raises:
-        RunFailed: the plain loop itself failed; there is nothing to compare with.
+        RunFailed: The plain loop itself failed, so there is nothing to compare with.
     """
     plan = results.plan
 
@@ -206,10 +206,10 @@ def measure(
     on_event: Hear,
     evaluate: bool = True,
 ) -> Measurement:
-    """The run of `system` in round `number`: fresh processes, each with its share of the plan's batches.
+    """Run `system` for round `number` in fresh processes, each with its share of the plan's batches.
 
     Raises:
-        RunFailed: a process failed.
+        RunFailed: A process failed.
     """
     seed = (plan.seed + number) % NUM_SEEDS
     with tempfile.TemporaryDirectory() as folder:

@@ -1,6 +1,6 @@
-"""Runs one rank of a system once, in a worker, and has the loops that only a benchmark runs.
+"""Runs one rank of a benchmarked system in a worker process, and defines the baseline loops, such as DDP's.
 
-It sends ``first_step``, pauses at ``ready`` after the warm-up, and sends ``progress`` during the timed batches.
+The worker sends ``first_step``, pauses at ``ready`` after the warm-up, and sends ``progress`` during the timed batches.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from wavelet.tools.bench.worker import WorkerTask, process_group, set_up_process
 from wavelet.tools.report.machine import busy_seconds, peak_resident_bytes
 
 NUM_SEEDS = 2**32
-"""Seeds go round at NumPy's limit."""
+"""Seeds wrap around at NumPy's limit."""
 
 _SECONDS_BETWEEN_REPORTS = 0.25
 _NUM_FINAL_LOSSES = 10
@@ -43,12 +43,12 @@ class Spec(WorkerTask):
     """One timed run of one rank.
 
     Args:
-        warmup: batches of this process before the clock starts.
-        steps: batches of this process that are timed.
-        rank: among the processes of its system.
-        rendezvous: a file that does not exist yet, where the processes meet.
-        cores: those that this process may use; None: all.
-        link: the interface whose bytes are counted; None: they are computed.
+        warmup: The number of batches that this process runs before the clock starts.
+        steps: The number of timed batches of this process.
+        rank: The rank of this process among the system's processes.
+        rendezvous: The path of a file that does not exist yet, through which the processes find each other.
+        cores: The cores that this process may use; None for all.
+        link: The network interface whose sent bytes are counted; None to compute the bytes instead.
     """
 
     system: System
@@ -61,7 +61,7 @@ class Spec(WorkerTask):
 
 
 def run_system(spec: Spec) -> dict[str, Any]:
-    """Train, or exchange alone, as `spec` says.
+    """Time the training, or the bare all-reduce, that `spec` describes.
 
     Returns:
         ``start`` and ``end`` of the timed part in seconds of a clock that all processes share, its ``samples``,
@@ -78,8 +78,11 @@ def run_system(spec: Spec) -> dict[str, Any]:
 
 
 def _measure(spec: Spec, born: float) -> dict[str, Any]:
-    """What `run_system` gives. DDP ends here, before the process group: as its last owner it would wait for gloo's
-    threads with the interpreter's lock in hand, and one of them may be waiting for the lock."""
+    """Return the result of `run_system`.
+
+    This is a function of its own so that DDP is freed before the process group. As the group's last owner, DDP would
+    wait for gloo's threads while it holds the GIL, and one of those threads may be waiting for the GIL.
+    """
     losses, on_loss = last_losses()
     job, loop = _build(spec)
     exchanges_alone = spec.system.kind == "all-reduce"
@@ -110,7 +113,7 @@ def _measure(spec: Spec, born: float) -> dict[str, Any]:
 
 
 def last_losses() -> tuple[deque[float], Callable[[int, float], None]]:
-    """The last ten losses, and what to call with each: it also sends ``progress`` now and then."""
+    """Return a queue of the last ten losses, and a callback that fills it and periodically sends ``progress``."""
     losses: deque[float] = deque(maxlen=_NUM_FINAL_LOSSES)
     reported = time.monotonic()
 
@@ -125,7 +128,7 @@ def last_losses() -> tuple[deque[float], Callable[[int, float], None]]:
 
 
 def _build(spec: Spec) -> tuple[Job, Loop]:
-    """The job, and what is timed."""
+    """Load the job, and build the loop to time."""
     system = spec.system
     job = spec.load_job()
     if system.processes > 1:  # ranks that draw alike would train on neighbouring samples and drop the same activations
@@ -148,20 +151,20 @@ def _build(spec: Spec) -> tuple[Job, Loop]:
 
 
 def _sent_by_ring(job: Job, system: System) -> float:
-    """What one rank must send for one batch: a ring passes all but one of as many parts as ranks on, twice."""
+    """Return the bytes that a rank sends per batch. A ring all-reduce on n ranks sends 2(n - 1)/n of the data."""
     itemsize = 2 if system.precision == "bf16" else 4
     return 2 * (1 - 1 / system.processes) * itemsize * num_gradients(job) * system.exchanges
 
 
 class DDPLoop(PlainLoop):
-    """The ordinary loop on DDP, as `system` says. Of several batches for one update only the last is exchanged."""
+    """The plain loop under DDP, configured by `system`. With accumulation, only an update's last batch synchronizes."""
 
     def __init__(self, job: Job, system: System) -> None:
         from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
 
         model = DistributedDataParallel(job.model, bucket_cap_mb=system.bucket_mb, gradient_as_bucket_view=True)
         if system.precision == "bf16":
-            # By its name DDP refuses the hook without NCCL; gloo sums bfloat16 as well.
+            # Without NCCL, DDP refuses this hook by its name, which the lambda hides. Gloo can sum bfloat16 too.
             model.register_comm_hook(None, lambda group, bucket: bf16_compress_hook(group, bucket))  # noqa: PLW0108
         super().__init__(job, model=model, accumulate=system.accumulate)
 
@@ -172,7 +175,7 @@ class DDPLoop(PlainLoop):
 
 
 class PostLocalLoop(PlainLoop):
-    """PyTorch's post-local SGD, local from the first step on; at its end the weights are their mean."""
+    """PyTorch's post-local SGD, with local steps from the start. On exit, the ranks average their weights."""
 
     def __init__(self, job: Job, period: int) -> None:
         from torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook import PostLocalSGDState, post_localSGD_hook
@@ -182,7 +185,7 @@ class PostLocalLoop(PlainLoop):
         model = DistributedDataParallel(job.model, gradient_as_bucket_view=True)
         state = PostLocalSGDState(None, None, start_localSGD_iter=0, post_local_gradient_allreduce=False)
         model.register_comm_hook(state, post_localSGD_hook)
-        # It averages after the first step past the warm-up; this way that is the last one of a period, as for others.
+        # Torch averages at the first step after the warm-up. This makes that a period's last step, as in other systems.
         averager = PeriodicModelAverager(period=period, warmup_steps=period - 1)
         super().__init__(replace(job, optimizer=PostLocalSGDOptimizer(job.optimizer, averager)), model=model)
 
@@ -202,7 +205,7 @@ class AccelerateLoop(PlainLoop):
         from accelerate import Accelerator
         from accelerate.local_sgd import LocalSGD
 
-        # By these, not by the process group that is there, Accelerate finds out that it is one of several ranks.
+        # Accelerate detects several ranks by these variables, and not by the existing process group.
         ours = {"RANK": dist.get_rank(), "WORLD_SIZE": dist.get_world_size(), "LOCAL_RANK": 0, "LOCAL_WORLD_SIZE": 1}
         os.environ.update({name: str(value) for name, value in ours.items()}, MASTER_ADDR="localhost")
         accelerator = Accelerator(cpu=True)
@@ -224,12 +227,12 @@ class AccelerateLoop(PlainLoop):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if kind is None:  # it averages once more, with ranks that a failure has ended
+        if kind is None:  # exiting averages once more, which is impossible after a failure has ended ranks
             self._averaging.__exit__(kind, error, trace)
 
 
 class AllReduceLoop(PlainLoop):
-    """No training: sums as many numbers over the ranks as there are gradients, once a batch."""
+    """A loop that does not train, but all-reduces a tensor of the gradient's size once per batch."""
 
     def __init__(self, job: Job, gradients: Tensor) -> None:
         super().__init__(job)

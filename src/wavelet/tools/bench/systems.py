@@ -10,28 +10,28 @@ from typing import Literal
 
 Precision = Literal["fp32", "bf16"]
 PRECISIONS: tuple[Precision, ...] = ("fp32", "bf16")
-"""What gradients are sent in; systems are compared with those of the same."""
+"""The precisions in which gradients are sent. A system is compared only with systems of the same precision."""
 
 BUCKETS: tuple[int, ...] = (1, 5, 25, 100)
-"""The sizes in MB that are tried for DDP."""
+"""The bucket sizes in MB that are tried for DDP."""
 
 
 @dataclass(frozen=True)
 class System:
-    """One way to train a job, or one of the limits.
+    """A training method to benchmark, or a run that measures a speed limit.
 
     Args:
-        kind: `plain`, the ordinary loop; `ddp`, DistributedDataParallel over gloo; `waves`, Wavelet; `post-local` and
-            `accelerate`, local SGD as PyTorch and Accelerate have it; `ceiling`, plain loops side by side that exchange
-            nothing; `all-reduce`, the exchange alone.
-        threads: intra-op threads of each process (divided among its waves by the engine).
-        processes: each is a rank.
-        compile: the model, of the plain loop or of every wave.
-        accumulate: batches for one update; of DDP by its `no_sync`.
-        precision: what gradients are sent in.
-        bucket_mb: of DDP; None: what DDP takes by itself.
-        strategy: by which Wavelet's ranks train apart, as one would write it in Python; None: they do not.
-        period: updates after which ranks that train apart mix their weights; 0: they do not train apart.
+        kind: What runs. `plain` is the plain loop, `ddp` is DistributedDataParallel over gloo, and `waves` is Wavelet.
+            `post-local` and `accelerate` are the local SGD of PyTorch and of Accelerate. The limits are `ceiling`,
+            plain loops side by side that exchange nothing, and `all-reduce`, the exchange alone.
+        threads: The intra-op threads of each process, which an engine divides among its waves.
+        processes: The number of ranks.
+        compile: Whether the model is compiled, in the plain loop or in every wave.
+        accumulate: The number of batches per update. DDP accumulates with `no_sync`.
+        precision: The precision in which gradients are sent.
+        bucket_mb: DDP's bucket size; None for its default.
+        strategy: Wavelet's strategy with local steps, written as in Python, such as ``"LocalSGD(period=8)"``; or None.
+        period: The number of local updates after which the ranks mix their weights; 0 if they take no local steps.
     """
 
     kind: Literal["plain", "ddp", "waves", "post-local", "accelerate", "ceiling", "all-reduce"]
@@ -48,7 +48,7 @@ class System:
 
     @property
     def name(self) -> str:
-        """What tables call it."""
+        """The system's name in tables."""
         parts = [
             self._kind,
             "" if self.precision == "fp32" else self.precision,
@@ -74,22 +74,22 @@ class System:
 
     @property
     def trains(self) -> bool:
-        """Whether it trains one model."""
+        """Whether the system trains one model, and does not only measure a limit."""
         return self.kind not in ("ceiling", "all-reduce")
 
     @property
     def like_for_like(self) -> bool:
-        """Whether it trains one model, and updates it once for every batch, with the gradients of all ranks."""
+        """Whether the system trains one model, and updates it after every batch with the gradients of all ranks."""
         return self.trains and self.accumulate == 1 and not self.period
 
     @property
     def exchanges(self) -> float:
-        """How often it sends all gradients, for one batch of each rank."""
+        """How much a rank exchanges per batch, in multiples of a full gradient."""
         if self.processes == 1 or self.kind == "ceiling":
             return 0.0
         if self.period:
             return 1 / self.period
-        # A prediction is exchanged as well, in a byte an element.
+        # The predicted rule also exchanges a prediction, with one byte per element.
         prediction = 0.25 if self.precision == "fp32" else 0.5
         return (1 + (prediction * (self.waves - 1) if self.update == "predicted" else 0)) / self.accumulate
 
@@ -106,12 +106,12 @@ def choose_systems(
     """The systems of a table for one device, in the order in which they take turns.
 
     Args:
-        against: `plain` and, with it, `ddp`.
-        waves: K ≥ 2 of Wavelet, and the number of processes of DDP and of the ceiling.
-        updates: the rules to run; the first one also runs compiled.
-        threads: the intra-op thread counts of the plain loop, ascending; the last is all cores.
-        compile: add the compiled loop and compiled waves.
-        extras: add Wavelet with one wave and the ceiling.
+        against: The baselines. The plain loop always runs, and `ddp` adds DDP.
+        waves: Wavelet's number of waves, at least 2. DDP and the ceiling get as many processes.
+        updates: The update rules to run. The first rule also runs compiled.
+        threads: The intra-op thread counts of the plain loop, ascending. The last is the number of all cores.
+        compile: Whether to add the compiled loop and compiled waves.
+        extras: Whether to add Wavelet with one wave, and the ceiling.
     """
     cores = threads[-1]
     share = max(1, cores // waves)
@@ -132,9 +132,9 @@ def choose_systems_over_ranks(ranks: int, threads: int, tuned: dict[Precision, i
     """The systems of a table over ranks, in the order in which they take turns.
 
     Args:
-        ranks: processes of each.
-        threads: of each process.
-        tuned: for each precision DDP's best bucket size, from a calibration; None where there is none.
+        ranks: The number of processes of each system.
+        threads: The intra-op threads of each process.
+        tuned: DDP's best bucket size for each precision, from a calibration; None where there is none.
     """
     systems = [System("ceiling", threads, ranks)]
     for precision in PRECISIONS:
@@ -149,13 +149,13 @@ def choose_systems_over_ranks(ranks: int, threads: int, tuned: dict[Precision, i
 
 
 def choose_strategies(ranks: int, threads: int, strategies: Sequence[str], period: int) -> list[System]:
-    """The systems of a table of strategies, by which ranks train apart, in the order in which they take turns.
+    """The systems of a table of strategies with local steps, in the order in which they take turns.
 
     Args:
-        ranks: processes of each.
-        threads: of each process; with one there is nothing to overlap, and one wave is enough.
-        strategies: as `System.strategy`.
-        period: of those that others have.
+        ranks: The number of processes of each system.
+        threads: The intra-op threads of each process. One thread has nothing to overlap, so it gets one wave.
+        strategies: Wavelet's strategies, each written as for `System.strategy`.
+        period: The period of PyTorch's and Accelerate's local SGD.
     """
     ddp = System("ddp", threads, ranks)
     others: tuple[Literal["post-local", "accelerate"], ...] = ("post-local", "accelerate")
@@ -171,10 +171,10 @@ def is_there(kind: str) -> bool:
 
 
 def period_of(strategy: str) -> int:
-    """How many updates a strategy's ranks train apart.
+    """Return the number of local updates between two synchronizations of a strategy.
 
     Raises:
-        ValueError: there is no such strategy, or its period is no number.
+        ValueError: There is no such strategy, or its period is not a positive integer.
     """
     from wavelet.exchange import choice_of
 
@@ -186,5 +186,5 @@ def period_of(strategy: str) -> int:
 
 
 def round_up(batches: int, multiple: int) -> int:
-    """`batches`, raised until each process or wave has equally many."""
+    """Round `batches` up to a multiple of `multiple`, so that each process or wave gets equally many."""
     return math.ceil(batches / multiple) * multiple

@@ -25,7 +25,7 @@ _SECTIONS: dict[bool, tuple[Callable[[System], bool], ...]] = {
 
 
 def results_table(title: str, rows: Sequence[SystemRow], *, over_ranks: bool) -> Table:
-    """A line a system; those that are compared with each other stand together."""
+    """Return a table with a row per system, in sections of systems that are compared with each other."""
     columns = ("per s", "low–high", "ratio", "loss", "MB", "limit")
     numbers = columns if over_ranks else ("samples/s", "low–high", "ratio", "val. loss", "MiB")
     table = Table(title, ("system", *numbers), numbers=numbers)
@@ -54,7 +54,7 @@ def _cells(row: SystemRow, *, over_ranks: bool) -> list[str]:
 
 
 def about_columns(plan: BenchPlan, *, apart: bool) -> list[str]:
-    """What the columns over ranks mean."""
+    """Return the legend of a table over ranks. ``apart`` says that it has strategies with local steps."""
     measured = "counted on its link" if plan.rate else "computed, not measured"
     unlike = "no_sync and synchronous update half as often"
     if apart:
@@ -69,7 +69,7 @@ def about_columns(plan: BenchPlan, *, apart: bool) -> list[str]:
 
 
 def document(results: Sequence[Results]) -> dict[str, Any]:
-    """The measurements, and what follows from them.
+    """Return the fields of the benchmark's JSON file: the measurements and their summaries.
 
     Returns:
         ``measurements``: every run, as `Measurement`, with its job and allocator.
@@ -126,10 +126,10 @@ def _compute_aliases(entries: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
 
 
 class BenchProgress:
-    """Moves a bar by the events of the runs.
+    """Advances a progress bar as the workers' events arrive.
 
     Args:
-        announce: say when the very first step is done.
+        announce: Whether to print a line when the very first step is done.
     """
 
     def __init__(self, bar: Bar, *, announce: bool) -> None:
@@ -138,13 +138,13 @@ class BenchProgress:
         self._finished = 0
 
     def running(self, results: Results, number: int, system: System, event: Event) -> None:
-        """An event of a run in round `number`."""
+        """Show an event of a system's run in round `number`."""
         plan = results.plan
         title = f"{plan.job}, {results.allocator}, round {number + 1}/{plan.rounds}: {system.name}"
         self.move(event, title, event.get("done", 0) * system.processes / plan.batches)
 
     def move(self, event: Event, title: str, share: float = 0.0) -> None:
-        """An event of a run that is called `title`, of which `share` is done."""
+        """Show an event of the run named `title`. `share` is the fraction of that run which is done."""
         if self._announce and event["event"] == "first_step":
             self._announce = False
             self._bar.say("The first step is done.")

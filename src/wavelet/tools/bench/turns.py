@@ -26,13 +26,13 @@ def take_turns(
     Every round starts one system later than the last, so that no system always runs first or last.
 
     Args:
-        systems: the first one is the baseline.
-        measure: called with a system and the number of the round. It returns None if the system skips that round.
-        failures: if given, it records the systems that raise `RunFailed`, and they take no further turns.
-        after_round: called with the results so far.
+        systems: The systems to compare. The first is the baseline.
+        measure: A function of a system and the round's number. It returns the result, or None to skip that round.
+        failures: An optional dict that records the systems which raise `RunFailed`. They take no further turns.
+        after_round: A callback that gets the results so far after each round.
 
     Raises:
-        RunFailed: the baseline failed, or any system did and `failures` is None.
+        RunFailed: The baseline failed, or any system did and `failures` is None.
     """
     order = list(systems)
     results: dict[Key, list[Value]] = {system: [] for system in order}
@@ -50,7 +50,7 @@ def take_turns(
 
 @contextlib.contextmanager
 def recording_failure(failures: dict[Key, RunFailed] | None, system: Key, *, baseline: Key) -> Iterator[None]:
-    """Record a `RunFailed` of `system`. That of the baseline is raised, because nothing can be compared without it."""
+    """Record a `RunFailed` of `system`. The baseline's failure is raised, since nothing can be compared without it."""
     try:
         yield
     except RunFailed as failure:

@@ -21,11 +21,11 @@ class SystemRow:
     """One system over all rounds. The numbers are medians, or None if it failed.
 
     Args:
-        ratio: samples/s over the system that it is compared with: on one device the fastest plain loop, compiled or not
-            as it is; over ranks the fastest DDP that sends the same precision and as often.
-        best: whether it is the one that `ratio` refers to.
-        of_limit: share of what the slower one of the ceiling and the exchange alone allows; None on one device.
-        failure: why it could not be measured.
+        ratio: The speed relative to the baseline. On one device, that is the fastest plain loop, compiled if this
+            system is. Over ranks, it is the fastest DDP that sends the same precision after every batch.
+        best: Whether this system is the baseline of `ratio`.
+        of_limit: The speed as a share of what the ceiling and the bare exchange both allow; None on one device.
+        failure: The reason why the system could not be measured, or None.
     """
 
     system: System
@@ -47,15 +47,15 @@ class DeviceVerdict:
     """Wavelet's fastest rule against the others, as ratios of median samples/s; None where one of the two is missing.
 
     Args:
-        best_plain: name of the fastest eager plain loop.
-        best_rule: the fastest of Wavelet's rules, eager blocks.
-        over_plain: `best_rule` over `best_plain`.
-        over_ddp: `best_rule` over DDP.
-        of_ceiling: `best_rule` over the plain loops that share nothing.
-        one_wave: Wavelet with one wave over the plain loop with as many threads.
-        compiling_helps: the fastest compiled plain loop beats `best_plain`; None if it was not asked for.
-        over_compiled: Wavelet with compiled replicas over the fastest compiled plain loop.
-        best_over_best: the fastest of Wavelet's systems over the fastest plain loop, each compiled or not.
+        best_plain: The name of the fastest eager plain loop.
+        best_rule: The fastest of Wavelet's update rules, uncompiled.
+        over_plain: The speed of `best_rule` relative to `best_plain`.
+        over_ddp: The speed of `best_rule` relative to DDP.
+        of_ceiling: The speed of `best_rule` relative to plain loops that run side by side and share nothing.
+        one_wave: The speed of Wavelet with one wave relative to the plain loop with as many threads.
+        compiling_helps: Whether the fastest compiled plain loop beats `best_plain`; None if none was asked for.
+        over_compiled: The speed of compiled Wavelet relative to the fastest compiled plain loop.
+        best_over_best: The speed of Wavelet's fastest system relative to the fastest plain loop, each compiled or not.
     """
 
     job: str
@@ -73,16 +73,18 @@ class DeviceVerdict:
 
 @dataclass(frozen=True)
 class RankVerdict:
-    """Wavelet against DDP in one precision, at one update and one full exchange a batch; None where one is missing.
+    """Wavelet against DDP in one precision, with one update and one full exchange per batch.
+
+    A field is None if a system that it needs was not measured.
 
     Args:
-        best_ddp: name of the fastest DDP.
-        wavelet: name of the fastest of Wavelet's.
-        over_ddp: how many times as fast `wavelet` is as `best_ddp`.
-        limited_by: `ceiling` or `all-reduce`, the slower one: no system can be faster.
-        of_limit: the share of it that `wavelet` reaches.
-        ddp_of_limit: the same for `best_ddp`.
-        exchange_busy_seconds: for which the all-reduce alone keeps a rank's cores from computing, a batch.
+        best_ddp: The name of the fastest DDP.
+        wavelet: The name of the fastest of Wavelet's systems.
+        over_ddp: The speed of `wavelet` relative to `best_ddp`.
+        limited_by: The slower of `ceiling` and `all-reduce`, which no system can beat.
+        of_limit: The share of the speed limit that `wavelet` reaches.
+        ddp_of_limit: The share of the speed limit that `best_ddp` reaches.
+        exchange_busy_seconds: The time per batch for which the bare all-reduce keeps a rank's cores from computing.
     """
 
     job: str
@@ -134,7 +136,7 @@ def judge(results: Results) -> DeviceVerdict:
     compiled = _fastest_plain(results, True)
     assert plain is not None  # run_rounds raises otherwise
     rule = results.fastest(lambda system: system.kind == "waves" and system.waves > 1 and not system.compile)
-    blocks = results.fastest(lambda system: system.kind == "waves" and system.compile)
+    compiled_waves = results.fastest(lambda system: system.kind == "waves" and system.compile)
     ours = results.fastest(lambda system: system.kind == "waves" and system.waves > 1)
     single = results.fastest(lambda system: system.kind == "waves" and system.waves == 1)
     as_many = single and results.fastest(lambda system: system == System("plain", single.threads))
@@ -150,27 +152,27 @@ def judge(results: Results) -> DeviceVerdict:
         of_ceiling=_over(results, rule, results.fastest(lambda system: system.kind == "ceiling")),
         one_wave=_over(results, single, as_many),
         compiling_helps=(compiling is not None and compiling > 1) if asked else None,
-        over_compiled=_over(results, blocks, compiled),
+        over_compiled=_over(results, compiled_waves, compiled),
         best_over_best=_over(results, ours, results.fastest(lambda system: system.kind == "plain")),
     )
 
 
 def judge_ranks(results: Results) -> list[RankVerdict]:
-    """The verdicts on one job under one allocator over ranks, one for each precision; none of strategies."""
+    """Return a verdict per precision for a job on several ranks; none for a table of strategies with local steps."""
     if any(system.period for system in results.systems):
         return []
     return [_judge_precision(results, precision) for precision in PRECISIONS]
 
 
 def about_strategies(results: Results) -> list[str]:
-    """How each way to train apart compares with DDP: a line each."""
+    """Return a line for each system with local steps, which compares its speed, traffic and loss with DDP's."""
     ddp = results.fastest(lambda system: system.kind == "ddp" and system.precision == "fp32")
     lines = []
     for system in results.systems if ddp else ():
         faster = _over(results, system, ddp)
         if system.period and faster is not None:
             sent, loss = (
-                [results.median(each, value) or math.nan for each in (ddp, system)]
+                [results.median(compared, value) or math.nan for compared in (ddp, system)]
                 for value in (lambda run: run.sent_bytes, lambda run: run.validation_loss)
             )
             less = f"{sent[0] / sent[1]:.3g} × fewer bytes"
@@ -233,14 +235,14 @@ def _of_ranks(verdict: RankVerdict) -> list[str]:
 
 
 def _compare(ours: str, ratio: float | None, other: str) -> str:
-    """One line; empty if there is nothing to compare."""
+    """Format a speed ratio as a sentence; empty if there is no ratio."""
     if ratio is None:
         return ""
     return f"{ours}: {ratio:.2f} × {other}{': it loses' if ratio < 1 else ''}."
 
 
 def geometric_means(verdicts: Sequence[DeviceVerdict]) -> list[dict[str, Any]]:
-    """For each allocator the geometric mean of `over_ddp`, and the jobs that it is of."""
+    """Return, for each allocator, the geometric mean of `over_ddp` and the jobs that the mean includes."""
     means = []
     for allocator in dict.fromkeys(verdict.allocator for verdict in verdicts):
         ratios = {
@@ -269,7 +271,7 @@ def _fastest_over_ranks(results: Results, kind: str, precision: Precision) -> Sy
 
 
 def limits(results: Results, precision: Precision) -> tuple[System | None, System | None]:
-    """Computing without any exchange, and the exchange alone."""
+    """Return the two systems that bound the speed: the ceiling, which only computes, and the bare all-reduce."""
     return (
         results.fastest(lambda system: system.kind == "ceiling"),
         results.fastest(lambda system: system.kind == "all-reduce" and system.precision == precision),

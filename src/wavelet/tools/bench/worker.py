@@ -21,10 +21,10 @@ class WorkerTask:
     """The job that a worker trains.
 
     Args:
-        job: a built-in job, a job file or a pretrained model.
-        batch_size: the samples in a batch of one process; None for the job's own.
-        fine_tuning: the data and settings for a pretrained model.
-        evaluate: whether to measure the validation loss at the end.
+        job: A built-in job, a job file or a pretrained model.
+        batch_size: The samples in a batch of one process; None for the job's own.
+        fine_tuning: The data and settings for a pretrained model.
+        evaluate: Whether to measure the validation loss at the end.
     """
 
     job: str
@@ -56,7 +56,7 @@ def launch_of(run: Callable[[Any], Event], task: object, variables: dict[str, st
 
 
 def main() -> None:
-    """Make the call of `launch_of` that is on standard input."""
+    """Read from standard input the call that `launch_of` has pickled, and run it."""
     serve(lambda fields: pickle.loads(bytes.fromhex(fields["call"]))())
 
 
@@ -73,12 +73,12 @@ def set_up_process(device: str, threads: int | None) -> None:
 
 @contextlib.contextmanager
 def process_group(rendezvous: str, rank: int, ranks: int, backend: str = "gloo") -> Iterator[None]:
-    """A process group if there are several ranks; those that exchange nothing have it too, to share out the data.
+    """Set up a process group if there are several ranks. Ranks that exchange nothing need it to share out the data.
 
-    After a failure it is not destroyed, which could wait for the other ranks: the worker then exits at once.
+    After a failure the group is not destroyed, which could wait for the other ranks: the worker then exits at once.
 
     Args:
-        rendezvous: a file that does not exist yet, where the ranks meet.
+        rendezvous: The path of a file that does not exist yet, through which the ranks find each other.
     """
     import torch.distributed as dist
 

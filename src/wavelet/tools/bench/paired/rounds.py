@@ -1,4 +1,7 @@
-"""Starts the rows of one job, as many together as memory allows, and lets them take turns."""
+"""Runs the paired benchmark on one job: starts as many rows together as memory allows, and lets them take turns.
+
+A *row* is one of the compared systems in `ROWS`, and has a process of its own.
+"""
 
 from __future__ import annotations
 
@@ -32,8 +35,8 @@ class PairedResults:
     """The measurements of one job.
 
     Args:
-        groups: runs by row, for each set of rows that took turns. Every group has the row ``written``.
-        matmul_rates: FLOP/s, measured after every round.
+        groups: For each set of rows that took turns, the events by row. Every group has the baseline row ``written``.
+        matmul_rates: The FLOP/s of a large matrix product, measured after every round.
     """
 
     task: PairedTask
@@ -46,7 +49,7 @@ def compare(task: PairedTask, rows: Sequence[str], progress: Callable[[str, Even
     """Measure `rows` against the loop as written. ``grouped`` is left out where there is no padding.
 
     Raises:
-        RunFailed: the loop as written failed, so there is nothing to compare with.
+        RunFailed: The loop as written failed, so there is nothing to compare with.
     """
     comparison = PairedResults(task)
     waiting = [row for row in ROWS if row in rows and row != "written"]
@@ -58,7 +61,10 @@ def compare(task: PairedTask, rows: Sequence[str], progress: Callable[[str, Even
 
 
 def row_environment(row: str) -> dict[str, str]:
-    """The C library's allocator for the written loop, the pool for tuned loops, and no setting for Wavelet."""
+    """Return a row's environment variables, which select its allocator.
+
+    The loop as written gets the C library's allocator, tuned loops get the pool, and Wavelet gets no setting.
+    """
     names = environment(standard_allocator())
     names.pop(VARIABLE, None)
     if row == "written" or row in TUNED:

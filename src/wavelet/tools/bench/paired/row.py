@@ -1,4 +1,7 @@
-"""Runs one row of the paired benchmark in a worker. It times one round in each turn, and finds the speed limit."""
+"""Runs one system, or *row*, of the paired benchmark in a worker process, and times one round in each turn.
+
+This file also finds the speed limit, from a job's useful FLOPs and the machine's rate of matrix products.
+"""
 
 from __future__ import annotations
 
@@ -117,7 +120,10 @@ def _round(row: str, loop: Loop, batches: Sequence[Any]) -> dict[str, Any]:
 
 
 def _timed(loop: Loop, batches: Sequence[Any], *, pipelined: bool = False) -> tuple[float, float]:
-    """Seconds and mean loss. A pipelined rule starts and ends with the same batch in flight, as in its steady state."""
+    """Train on the batches, and return the seconds and the mean loss.
+
+    A ``pipelined`` rule starts and ends with the same batch in flight, as in its steady state.
+    """
     if pipelined:
         loop.step(batches[-1])
     start = time.perf_counter()
@@ -190,8 +196,8 @@ def useful_flops(job: Job, batches: Sequence[Any]) -> list[float] | None:
     if not isinstance(job, PretrainedJob):
         return None
     if job.tokenizer is None:
-        each = _count(job, {key: value[:2] for key, value in batches[0].items()}) / 2
-        return [each * num_samples(batch) for batch in batches]
+        per_sample = _count(job, {key: value[:2] for key, value in batches[0].items()}) / 2
+        return [per_sample * num_samples(batch) for batch in batches]
     # The cost of a text is quadratic in its length, so three short texts determine it.
     widest = max(batches, key=lambda batch: batch["attention_mask"].shape[1])
     row = int(widest["attention_mask"].sum(1).argmax())

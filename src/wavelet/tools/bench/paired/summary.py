@@ -1,4 +1,4 @@
-"""Turns paired rounds into rows, sources of the gain and geometric means. These are the fields of the JSON file."""
+"""Summarizes the paired benchmark for its JSON file: each system's results, the sources of the gain, and means."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def means(summaries: Sequence[dict[str, Any]]) -> dict[str, Any]:
         ]
         if all(found) and any(row in job["rows"] for job in summaries):
             rows[row] = {
-                key: geometric_mean(each[key] for each in found) if all(each[key] for each in found) else None
+                key: geometric_mean(entry[key] for entry in found) if all(entry[key] for entry in found) else None
                 for key in ("ratio", "memory_ratio", "of_limit")
             }
     gains = {
@@ -70,7 +70,7 @@ def _row(comparison: PairedResults, row: str) -> dict[str, Any]:
         rate = _overall_rate(comparison, run)
         speed = {"ratio": rate / _overall_rate(comparison, written), "lowest": None, "highest": None}
     else:
-        rate = median(each["samples"] / took for each, took in zip(run.rounds, seconds, strict=True))
+        rate = median(event["samples"] / took for event, took in zip(run.rounds, seconds, strict=True))
         speed = {**_spread(_speedups(comparison, row))}
     return {
         "samples_per_second": rate,
@@ -85,17 +85,17 @@ def _row(comparison: PairedResults, row: str) -> dict[str, Any]:
 
 
 def _runs(comparison: PairedResults, row: str) -> tuple[RowEvents, RowEvents]:
-    """The run of a row, and that of the written loop with which it took turns."""
+    """Return the events of a row, and the events of the loop as written with which the row took turns."""
     return next((group[row], group["written"]) for group in comparison.groups if row in group)
 
 
 def _seconds(comparison: PairedResults, run: RowEvents) -> list[float]:
     """The time of each round, with its share of the gradient checks."""
-    return [each["seconds"] + comparison.task.steps * run.totals["check_seconds_per_step"] for each in run.rounds]
+    return [event["seconds"] + comparison.task.steps * run.totals["check_seconds_per_step"] for event in run.rounds]
 
 
 def _overall_rate(comparison: PairedResults, run: RowEvents) -> float:
-    return float(sum(each["samples"] for each in run.rounds)) / sum(_seconds(comparison, run))
+    return float(sum(event["samples"] for event in run.rounds)) / sum(_seconds(comparison, run))
 
 
 def _speedups(comparison: PairedResults, row: str) -> list[float]:

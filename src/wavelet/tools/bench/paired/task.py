@@ -1,4 +1,4 @@
-"""The rows of the paired benchmark, and the task that a row's process receives."""
+"""The systems that the paired benchmark compares, called *rows*, and the task that a row's process receives."""
 
 from __future__ import annotations
 
@@ -34,8 +34,9 @@ class PairedTask(WorkerTask):
     """All rounds of one row.
 
     Args:
-        steps: batches in a round.
-        threads: of a tuned row; None finds the best count.
+        steps: The number of batches in a round.
+        row: The row's key in `ROWS`.
+        threads: The intra-op threads of a tuned row; None to find the fastest count.
     """
 
     rounds: int

@@ -1,4 +1,4 @@
-"""The paper's first experiment: tick-tock against plain data parallelism, with the exact rule and with its own."""
+"""The paper's first experiment: tick-tock against plain data parallelism, with the exact rule and the paper's."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Timing the systems of one experiment in turn, on all ranks together."""
+"""Times the systems of one of the paper's experiments in turn, on all ranks together."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ WITHOUT_SKIPPING_OR_KERNELS: dict[str, Any] = dict.fromkeys(
 )
 """The options that leave an engine nothing but its schedules."""
 _WARMUP_TURNS = 2
-"""They make the optimizer's state, and hold the audits of the first batch and of the first update."""
+"""The untimed turns, which create the optimizer's state and hold the audits of the first batch and update."""
 
 
 class PaperSystem(NamedTuple):
-    """One way to train.
+    """One of the training methods that an experiment compares.
 
     Args:
-        train: runs one turn, with its updates.
-        samples: how many all ranks train in a turn.
-        model: the part whose gradient this rank holds.
-        engine: if it has one.
+        train: A function that runs one turn, including its updates.
+        samples: The number of samples that all ranks together train on in a turn.
+        model: The part of the model whose gradient this rank holds.
+        engine: The system's engine; None if it runs without Wavelet.
     """
 
     train: Callable[[], object]
@@ -40,7 +40,7 @@ class PaperSystem(NamedTuple):
 
 
 class _Turn(NamedTuple):
-    """The highest figures among the ranks. The peak is that beyond the weights, one gradient and the optimizer."""
+    """One turn's highest figures among the ranks. The peak excludes the weights, one gradient and the optimizer."""
 
     seconds: float
     peak: int | None
@@ -71,7 +71,7 @@ def measure(systems: Mapping[str, PaperSystem], device: torch.device, rounds: in
 
 
 def _timed_turn(system: PaperSystem, device: torch.device) -> _Turn:
-    """A GPU keeps a pool for each stream. The other systems' are freed, and an untimed turn fills this one's."""
+    """Time a turn. On a GPU, first free the other systems' memory pools, and fill this system's in an untimed turn."""
     if device.type == "cuda":
         torch.cuda.empty_cache()
         _turn(system, device)

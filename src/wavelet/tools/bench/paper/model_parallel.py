@@ -26,7 +26,7 @@ from wavelet.tools.bench.paper.models import Batch, PaperModel, Size, loss_of, s
 
 VANILLA, PIPELINE, FSDP, OURS = "vanilla model parallelism", "GPipe pipeline", "FSDP2", "Wavelet over FSDP2"
 _MICROBATCHES_PER_RANK = 2
-"""Of the pipeline. With more its stages idle less, but the microbatches of these batches would be tiny."""
+"""The pipeline's microbatches per rank. With more, its stages would idle less, but each microbatch would be tiny."""
 
 
 def compare(paper_model: PaperModel, size: Size, device: torch.device, rounds: int) -> dict[str, dict[str, Any]]:
@@ -51,7 +51,7 @@ def compare(paper_model: PaperModel, size: Size, device: torch.device, rounds: i
 
 
 def cuts_for(works: Sequence[float], count: int) -> list[int]:
-    """Return where each of so many partitions of about equal work begins, and where the last ends."""
+    """Cut the units into ``count`` partitions of about equal work. Return each one's start, and the last one's end."""
     totals = [0.0, *accumulate(works)]
     cuts = [0]
     for partition in range(1, count):
@@ -63,7 +63,7 @@ def cuts_for(works: Sequence[float], count: int) -> list[int]:
 
 @torch.no_grad()
 def works_of(model: nn.Sequential, inputs: Tensor) -> list[float]:
-    """Return the operations of each unit's forward."""
+    """Return the FLOPs of each unit's forward."""
     works: list[float] = []
     for unit in model:
         with FlopCounterMode(display=False) as counter:

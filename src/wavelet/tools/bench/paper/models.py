@@ -24,14 +24,15 @@ class Size(NamedTuple):
 
 
 class PaperModel(NamedTuple):
-    """One of them.
+    """One of the paper's models, with its batch sizes.
 
     Args:
-        title: as the paper writes it.
-        make: builds its units.
-        on_cpu, on_gpu: the size of a batch. For images, the latter is the paper's.
-        is_text: whether it finds the span of an answer in a text, or else classifies images.
-        is_partitioned: whether the paper uses it for model parallelism.
+        title: The model's name as the paper writes it.
+        make: A function that builds the model's units, in order.
+        on_cpu: The size of a batch on a CPU.
+        on_gpu: The size of a batch on a GPU. For images, this is the paper's size.
+        is_text: Whether the model finds the span of an answer in a text. Otherwise it classifies images.
+        is_partitioned: Whether the paper uses the model for model parallelism.
     """
 
     title: str
@@ -70,7 +71,7 @@ def sgd(model: nn.Module) -> torch.optim.Optimizer:
 
 
 class _BertLayer(nn.Module):
-    """Transformers 4 returns a tuple."""
+    """Makes a BERT layer return only its hidden states, which transformers 4 wraps in a tuple."""
 
     def __init__(self, layer: nn.Module) -> None:
         super().__init__()
@@ -99,7 +100,7 @@ def _resnet(depths: list[int]) -> list[nn.Module]:
 def _vgg(name: str) -> list[nn.Module]:
     try:
         import torchvision
-    except (ImportError, RuntimeError) as error:  # the latter comes from one that was built for another torch
+    except (ImportError, RuntimeError) as error:  # a build for another torch raises RuntimeError
         raise ImportError(f"it needs the torchvision that matches this torch ({error})") from None
 
     model = torchvision.models.get_model(name)

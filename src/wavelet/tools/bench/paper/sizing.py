@@ -1,4 +1,4 @@
-"""Computes on the meta device how much of a GPU an experiment needs. No GPU has confirmed the figures."""
+"""Estimates on the meta device how much GPU memory an experiment needs. No GPU has confirmed the figures."""
 
 from __future__ import annotations
 
@@ -41,10 +41,12 @@ class GpuNeed(NamedTuple):
 
 
 def gpu_need(paper_model: PaperModel, num_ranks: int, *, is_partitioned: bool = False) -> GpuNeed:
-    """Return the need of data parallelism, or that of model parallelism, which has fewer copies of the weights.
+    """Return the memory that data parallelism needs, or with ``is_partitioned`` model parallelism.
+
+    Model parallelism has fewer copies of the weights.
 
     Raises:
-        ImportError: the model's library is missing.
+        ImportError: The model's library is missing.
     """
     meta = torch.device("meta")
     with meta:

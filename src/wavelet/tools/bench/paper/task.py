@@ -26,11 +26,13 @@ class PaperTask:
 
     Args:
         experiment: `DATA_PARALLEL` or `MODEL_PARALLEL`.
-        model: its name in `MODELS`.
-        samples, width: the size of each rank's batch.
-        device: ``"cpu"`` or ``"cuda"``; each rank has a GPU of its own.
-        ranks, threads: how many processes, and the intra-op threads of each.
-        rounds: how many are timed.
+        model: The model's key in `MODELS`.
+        samples: The number of samples in each rank's batch.
+        width: The pixels of an image's side, or the tokens of a text.
+        device: ``"cpu"``, or ``"cuda"`` to give each rank a GPU of its own.
+        ranks: The number of processes.
+        threads: The intra-op threads of each process.
+        rounds: The number of timed rounds.
     """
 
     experiment: str
@@ -44,10 +46,10 @@ class PaperTask:
 
 
 def run_task(task: PaperTask) -> dict[str, Any]:
-    """Return the task's fields, with its ``rows``, or with ``missing`` if the model's library is.
+    """Run a task, and return its fields with the measured ``rows``, or with ``missing`` if a library is missing.
 
     Raises:
-        RunFailed: a rank has.
+        RunFailed: A rank has failed.
     """
     with tempfile.TemporaryDirectory() as folder:
         runs = (partial(_run_rank, rank, f"{folder}/store") for rank in range(task.ranks))
