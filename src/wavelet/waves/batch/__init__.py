@@ -1,1 +1,1 @@
-"""What splitting and skipping both know of a batch: its samples, its padding, its tokens and what it costs."""
+"""Analyzes a batch for splitting and skipping: its samples, its padding, its tokens and its cost."""

@@ -39,7 +39,7 @@ PER_OPERATOR = 1.3e6
 An AMD EPYC core does about 80 GFLOPS, and there benchmarks/overhead/host_time finds nearly 20 microseconds, to which
 verifying adds a third. Its stored result is from an Intel Xeon at 2 GHz, whose calls take about twice as long."""
 PER_REWRITTEN = 2.9e6
-"""The same in a forward that skips tokens, for which that benchmark finds 30 microseconds more on the EPYC."""
+"""`PER_OPERATOR` for a forward that skips tokens, for which that benchmark finds 30 microseconds more on the EPYC."""
 PER_BYTE = 800
 """The work of one thread while a byte is all-reduced on a slow link, of about 500 Mbit/s."""
 MAX_MICROBATCHES = 16
@@ -49,11 +49,12 @@ SHORT_EVALUATION = 2
 for a tiny model. An evaluation that ends this soon, such as Lightning's sanity check, would never win that back."""
 
 _THREADS_LIKE_MATRIX_UNIT = 8
-"""Apple's multiplies as fast as 16 of those cores with any number of threads, but speeds up no other operator."""
+"""The fewest threads that Apple's matrix unit counts as. It multiplies as fast as 16 EPYC cores with any number of
+threads, but speeds up no other operator."""
 _MIN_BATCH = 4000
 """The least work of a forward, in `MIN_WORK`. Switching from all threads to two waves costs about 10 ms a batch."""
 _REWRITING = (PER_REWRITTEN - PER_OPERATOR) / MIN_WORK
-"""What skipping adds to the call of an operator, in `MIN_WORK`. So lowering that lowers this too."""
+"""What skipping adds to the call of an operator, in units of `MIN_WORK`, so that it shrinks with that constant."""
 _AROUND_THE_FORWARD = 250
 """Choosing and verifying a batch that skips takes the host as long as rewriting so many operators."""
 _ONE_WAVE = 0.25
@@ -67,7 +68,7 @@ _MAX_CUTS = 64
 _SATURATING = 6e7
 """The mean work per operator and wave's thread from which one wave keeps all threads as busy as two do."""
 _SATURATING_BESIDE_ANOTHER = 1.8e8
-"""The same for whole batches that overlap. Pretrained models gain 6% to 14% at half of this, and 2% at twice this."""
+"""`_SATURATING` for whole batches that overlap. Pretrained models gain 6% to 14% at half of it, and 2% at twice it."""
 DOMINANT_SHARE = 2 / 3
 """If one microbatch has more of a batch's work, the other wave is idle for so long that one wave is faster."""
 AS_FAST = 1.05
@@ -77,14 +78,15 @@ LEAST_COMPUTED = 0.25
 SKIPPED = 0.25
 """What a skipped token still costs, in attention and in copies, relative to one that is computed."""
 SKIPPED_IN_ATTENTION_TOO = 0.1
-"""The same where the fast attention leaves it out, so that only the copies and the element-wise operators remain."""
+"""What a skipped token costs if the fast attention leaves it out too, and only copies and element-wise work remain."""
 
 _BACKWARD_TEMPORARIES = 3
 """How many tensors of the largest size a backward is assumed to hold beside the activations."""
 _INFERENCE_TEMPORARIES = 6
-"""The same for a forward that keeps no activations. Higher numbers are safer, and make microbatches smaller."""
+"""How many tensors of the largest size a forward holds if it keeps no activations. Higher numbers are safer, and make
+microbatches smaller."""
 _MAX_OVERHEAD = 10
-"""Caps the fixed cost of a microbatch, in `MIN_WORK` per operator and thread. So lowering that lowers this too."""
+"""Caps the fixed cost of a microbatch, in `MIN_WORK` per operator and thread, so that it shrinks with that constant."""
 _WORK_PER_PRODUCT = 2
 """A weight that meets an element costs a multiplication and an addition."""
 _BACKWARD_WORK = 2
@@ -93,22 +95,22 @@ _NEARLY_ZERO = 1e-9
 """Stands in for a divisor of zero, which a `MIN_WORK` of zero gives."""
 
 Lengths = NDArray[numpy.int64]
-"""With shape (samples, sides)."""
+"""The length of each sample on each side (a group of tensors padded together), with shape (samples, sides)."""
 
 
 class Cost(NamedTuple):
     """What a forward costs. Checkpoints store the fields in this order.
 
     Args:
-        per_element: the work for each element of the batch's tensors.
-        operators: how many it calls.
-        weights: how many weights its products and convolutions read.
-        largest: the bytes of its largest tensor, for each element of the batch.
-        saved: the bytes of its activations, likewise.
-        temporaries: the elements of the weight gradients that autograd makes anew in each backward.
-        is_serial: whether the backward must run alone, so that microbatches get no second wave.
-        casts_weights: whether it makes 16-bit copies of the weights even outside the engine's autocast.
-        is_convolutional: whether convolutions have more operations than matrix products do.
+        per_element: The work for each element of the batch's tensors.
+        operators: The number of operators that the forward calls.
+        weights: The number of weight elements that the products and convolutions read.
+        largest: The bytes of the forward's largest tensor, for each element of the batch.
+        saved: The bytes of the saved activations, for each element of the batch.
+        temporaries: The elements of the weight gradients that autograd makes anew in each backward.
+        is_serial: Whether the backward must run alone, so that microbatches get no second wave.
+        casts_weights: Whether the forward makes 16-bit copies of the weights even outside the engine's autocast.
+        is_convolutional: Whether convolutions have more operations than matrix products do.
     """
 
     per_element: float
@@ -140,11 +142,11 @@ class Cost(NamedTuple):
         return elements * self.per_element >= _SATURATING * threads * self.operators
 
     def saturates_beside_another(self, elements: float, threads: int) -> bool:
-        """Whether that holds even if the second wave has another whole batch, which adds no operators."""
+        """Whether a second wave gains nothing even if it has another whole batch, which adds no operators."""
         return elements * self.per_element >= _SATURATING_BESIDE_ANOTHER * threads * self.operators
 
     def pays_to_skip(self, elements: float, computed: float, threads: int, *, evaluates: bool = False) -> bool:
-        """Whether a whole batch that computes only this share of its work saves more than the host's time for that."""
+        """Whether computing only the share ``computed`` of a whole batch saves more than skipping's host time."""
         host_work = _REWRITING * MIN_WORK * (self.operators + _AROUND_THE_FORWARD) * threads
         if evaluates:  # the host takes as long as in training, but no backward gains
             host_work *= 1 + _BACKWARD_WORK
@@ -175,7 +177,7 @@ def work_of(counts: OperatorCounts) -> int:
 
 
 def wave_threads(*, is_on_gpu: bool) -> int:
-    """Return the threads of one of two waves, which all sizes here are multiplied by. They do not concern a GPU."""
+    """Return the threads of one of two waves, by which the thresholds here are multiplied; 1 on a GPU."""
     if is_on_gpu:
         return 1
     fewest = _THREADS_LIKE_MATRIX_UNIT if processor.has_matrix_unit() else 2
@@ -198,7 +200,10 @@ def is_tiny(parameters: int, elements: int, threads: int = 1) -> bool:
 
 
 def num_joined(works: Sequence[float], sent_bytes: int, threads: int) -> int:
-    """Return how many of the last microbatches it takes to hide the sending, given the work of their forwards."""
+    """Return how many of the last microbatches must share one backward to hide the gradient's all-reduce.
+
+    ``works`` holds the work of each microbatch's forward.
+    """
     sending_work = PER_BYTE * sent_bytes * threads
     backward_works = _BACKWARD_WORK * numpy.cumsum(works[::-1])  # of the last one, the last two, and so on
     num_too_short = int((backward_works < sending_work).sum())
@@ -228,7 +233,7 @@ def time_of(tokens: float, count: int, overhead: float, *, overlaps: bool) -> fl
 def best_groups(
     lengths: Lengths, max_count: int, min_rows: int, overhead: float, *, overlaps: bool, padding: float = 1.0
 ) -> Grouping:
-    """Choose the number of groups too, given the ``overhead`` of each in tokens and whether two waves can overlap.
+    """Return the best grouping, given the ``overhead`` of each group in tokens and whether two waves can overlap.
 
     ``padding`` is the cost of a token of padding, relative to a real one.
     """
@@ -253,7 +258,7 @@ def best_groups(
 
 
 def sizes_of(lengths: Lengths, groups: list[list[int]], padding: float) -> list[float]:
-    """Return the tokens of each group, where one of padding counts as ``padding``."""
+    """Return the tokens of each group, where a token of padding counts as ``padding``."""
     return [padding * len(rows) * lengths[rows].max(0).sum() + (1 - padding) * lengths[rows].sum() for rows in groups]
 
 

@@ -1,4 +1,4 @@
-"""The positions that a batch's labels mark as ignored. Only there may an evaluation's result hold made-up values.
+"""Finds the positions that a batch's labels mark as ignored. Only there may an evaluation return made-up values.
 
 A language model's logits at one position are compared with the label of the next. So a position counts as ignored
 only if the next one is too. For example, of the labels ``[-100, -100, 7, 8, -100]``, the first and the last count.

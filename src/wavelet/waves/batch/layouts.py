@@ -1,4 +1,4 @@
-"""Which tokens of a batch are padding or repeat a prefix, and where the others lie in one packed matrix.
+"""Finds which tokens of a batch are padding or repeat a prefix, and where the others lie in one packed matrix.
 
 1. A flat position numbers the tokens of a matrix of ids row by row.
 2. Each token is live, shared or skipped. A live one has a row of its own in the packed matrix. A shared one repeats the
@@ -46,25 +46,24 @@ class Layout:
     """The tokens of one lookup in an embedding table.
 
     Args:
-        real: with the shape of the token ids; False at the padding.
-        vocabulary: the size of the table.
-        source_positions: likewise, the flat position of the token that is computed for each; None to share nothing.
-        packs: whether to pack the tokens even if none is left out, as a measurement of memory and FSDP need.
-        device: where the activations are. The layout itself is on the CPU.
-        ids: those that were looked up, if the host knows them.
-        priority: that of another layout, for which this one stands in.
-        name: says where in the forward it has begun, in the same words for every batch.
-        is_of_batch: whether the tokens are a field of the batch, unlike the positions that a model makes.
+        real: A mask with the shape of the token ids, which is False at the padding.
+        vocabulary: The size of the embedding table.
+        source_positions: For each token, the flat position of the token that is computed for it; None to share nothing.
+        packs: Whether to pack the tokens even if none is left out, as a measurement of memory and FSDP need.
+        device: The device of the activations. The layout itself is on the CPU.
+        ids: The token ids that were looked up, if the host knows them.
+        priority: Overrides the computed priority, for a layout that is derived from another.
+        name: Says where in the forward the layout has begun, in the same words for every batch.
+        is_of_batch: Whether the tokens are a field of the batch, unlike the positions that a model makes.
 
     Attributes:
-        grid, size: the shape of the token ids, and their number.
-        live, skipped: the flat positions of the tokens that are packed, and of the padding.
-        shared, sources: those of the tokens that repeat a prefix, and of the live ones that stand for them.
-        packed_row: for each flat position its row in the packed matrix. A skipped token has that of a neighbour.
-        num_skipped, num_shared: how many there are of those.
-        is_full: whether the packed matrix is the dense tensor itself.
-        priority: where embeddings are added, the layout with the highest holds: that of the words, not the positions.
-        unshared: the same padding without the shared prefixes, if there are any.
+        grid, size: The shape of the token ids, and their number.
+        live, skipped: The flat positions of the tokens that are packed, and of the padding.
+        shared, sources: The flat positions of the tokens that repeat a prefix, and of the live tokens that they repeat.
+        packed_row: For each flat position, its row in the packed matrix. A skipped token has a neighbour's row.
+        is_full: Whether the packed matrix is the dense tensor itself.
+        priority: Decides whose layout a sum of embeddings gets. The highest wins, so words win over positions.
+        unshared: The layout with the same padding and no shared prefixes; None if nothing is shared.
     """
 
     def __init__(
@@ -145,7 +144,7 @@ class Layout:
         return not may_be_positions and bool(other.real[self.skipped].any())
 
     def joined_with(self, other: Layout) -> Layout:
-        """Return the layout whose padding is that of both."""
+        """Return the layout in which a token is padding only if it is padding in both layouts."""
         return self._with_real(self.real | other.real, f"{self.name} and {other.name}")
 
     def without_padding(self) -> Layout:
@@ -168,7 +167,7 @@ class Padding:
     """The padding of one batch, as its masks, labels, lengths and padding ids show it.
 
     Attributes:
-        features: its padded sequences of floats, each with the mask of its real positions.
+        features: The batch's padded sequences of floats, each with the mask of its real positions.
         min_shared: The share of the real tokens that must repeat a prefix for sharing to pay.
     """
 
@@ -179,7 +178,7 @@ class Padding:
         # For each padding id, and whether it pads on the left: whether that id occurs nowhere but in the padding.
         self._fills: dict[tuple[float, bool], bool] = {}
         self._ids: list[Tensor] = []
-        self._unpadded_fields: list[Tensor] = []  # those of the encodings that have no padding at all
+        self._unpadded_fields: list[Tensor] = []  # the fields of the encodings that have no padding at all
         self._given: tuple[Tensor, Tensor] | None = None  # the ids of the module that is running, and the real ones
         encodings = _encodings(batch)
         self._has_several_encodings = sum(any(map(may_be_ids, fields.values())) for fields in encodings) > 1
@@ -221,7 +220,7 @@ class Padding:
         return Layout(real, vocabulary, packs=packs, device=device, ids=ids, name=name, is_of_batch=is_of_batch)
 
     def note_call(self, ids: Tensor, real: Tensor) -> bool:
-        """Note the ids that a module is called with and which its mask shows. Return whether that changes anything."""
+        """Note a module's ids and which of them its mask shows as real. Return whether that changes their padding."""
         before = self._real_tokens(ids)
         self._ids.append(ids)
         self._given = None if real.all() else (ids, real)
@@ -229,7 +228,7 @@ class Padding:
         return after is not None and (before is None or not after.equal(before))
 
     def end_call(self) -> None:
-        """Forget that mask, since another module may look up the same ids without it."""
+        """Forget the mask from `note_call`, since another module may look up the same ids without it."""
         self._given = None
 
     def pads_features_like(self, real: Tensor) -> bool:
@@ -265,7 +264,10 @@ class Padding:
         return sharing.Prefixes(torch.where(masks[0], self._ids[0], -1).numpy(), lengths.numpy())
 
     def _sharing_layout(self) -> Layout | None:
-        """Return that of the first ids, which are the prompts if the loss joins several fields."""
+        """Return the layout of the first field of ids, if it shares prefixes.
+
+        That field holds the prompts if the loss joins several fields.
+        """
         if not self._ids:
             return None
         layout = self.layout_of(self._ids[0], 0, min_shared=self.min_shared)
@@ -288,7 +290,7 @@ class Padding:
                 self._fills[key] = self._fills.get(key, True) and is_only_padding
 
     def _real_tokens(self, ids: Tensor) -> Tensor | None:
-        """Return which of some ids are no padding; None if the batch does not tell."""
+        """Return which of some ids are not padding; None if the batch does not tell."""
         # Fields of several encodings may be equal, as token types are. A token is padding only if it is so in all.
         if any(map(ids.equal, self._unpadded_fields)):
             return None
@@ -301,10 +303,10 @@ class Padding:
             # The model may have made such ids itself, as zeros, for an encoding that has no such field.
             may_be_made_up = not may_be_ids(ids) and self._has_several_encodings
             return None if may_be_made_up else reduce(torch.logical_or, masks)
-        # These ids are no field of the batch, but a run of a padding id at their edge still shows their padding.
+        # These ids are not a field of the batch, but a run of a padding id at their edge still shows their padding.
         for (fill, left), is_only_padding in self._fills.items():
             real = without_edge_run(ids != fill, left=left)
-            # A row of nothing but that id shows that it means something else here, and is no empty text.
+            # A row of nothing but that id shows that it means something else here, and is not an empty text.
             if is_only_padding and real.any(1).all():
                 return real
         return None

@@ -1,4 +1,4 @@
-"""Counting what a forward computes, for the cost models. No clock is read, so every run makes the same choices."""
+"""Counts what a forward computes, for the cost models. No clock is read, so every run makes the same choices."""
 
 from __future__ import annotations
 
@@ -16,13 +16,14 @@ class OperatorCounts:
     """The totals of one forward.
 
     Args:
-        operators: how many were called, views included.
-        launches: how many of them have made a tensor.
-        elements, bytes_written: the size of those tensors together.
-        largest: the bytes of the largest.
-        product_flops, other_flops: the operations of matrix products, and of convolutions and recurrent layers.
-        convolution_flops: the part of the latter that is for convolutions.
-        weights: how many weights all of those have read.
+        operators: The number of operator calls, views included.
+        launches: The number of calls that have allocated a tensor.
+        elements, bytes_written: The total size of the allocated tensors, counting the first result of each call.
+        largest: The bytes of the largest allocated tensor.
+        product_flops: The floating-point operations of matrix products.
+        other_flops: The floating-point operations of convolutions and recurrent layers.
+        convolution_flops: The part of ``other_flops`` that is for convolutions.
+        weights: The number of weight elements that products, convolutions and recurrent layers have read.
     """
 
     operators: int = 0

@@ -1,11 +1,11 @@
-"""Finding the padding of a batch, and trimming it.
+"""Finds the padding of a batch, and trims it.
 
 1. Tensors that agree in their first two dimensions, (rows, width), are padded together. They form a `Side`.
 2. A mask, labels or token ids among them show where the padding is, or else a vector of lengths beside them does. Each
    tensor's value there is its *fill*.
 3. What is found here is a guess until the gradient check passes.
 4. A column is removed only if every tensor of the side holds its fill there, which is verified for each batch.
-5. Two texts may have one width by chance. Where the first is padded, the last token of the second is then no fill.
+5. Two texts may have one width by chance. Where the first is padded, the last token of the second is not a fill.
 
 For example, ``input_ids = [[5, 6, 7, 0], [8, 9, 0, 0]]`` and ``labels = [[6, 7, -100, -100], [9, 2, -100, -100]]`` form
 one side, padded on the right, with the fills 0 and -100. The rows have the lengths 3 and 2, so a microbatch of the
@@ -34,7 +34,8 @@ Fill = float | str | None
 _MIN_WIDTH = 2
 """A language model needs one column to predict from and one to predict. No narrower tensor has anything to trim."""
 _TELLING_POSITIONS, _TELLING_RUN = 8, 2
-"""No text has one token by chance at so many padded positions. Some must be adjacent, since all texts may end alike."""
+"""The fewest padded positions, in all and in one row, that prove a token to be padding. No text repeats a token so
+often by chance. Some of the positions must be adjacent, since all texts may end alike."""
 _MIN_RUN = 8
 """Fewer zeros at the end of a sequence may well be data."""
 
@@ -45,11 +46,12 @@ class Side(NamedTuple):
     Checkpoints store the fields in this order.
 
     Args:
-        fills: for each tensor's path, the value of its padding; None for positions, which count on or repeat; or
-            `MASKED`.
-        left: whether the padding comes first.
-        min_width: the width below which nothing is trimmed, since a model may need a few columns.
-        length_field: the path of the rows' lengths, if those show the padding. Real values may equal the fill.
+        fills: The padding value for each tensor's path. It is None for position ids, which count on or repeat, and
+            `MASKED` for token ids that are arbitrary under their attention mask.
+        left: Whether the padding comes first.
+        min_width: The width below which nothing is trimmed, since a model may need a few columns.
+        length_field: The path of the field with the rows' lengths, or an empty string if no such field shows the
+            padding. With lengths, real values may equal the fill.
     """
 
     fills: dict[str, Fill]
@@ -104,7 +106,7 @@ class Side(NamedTuple):
 
 
 FindSides = Callable[[Any], list[Side]]
-"""`find_sides` with a model's padding ids. It may know the answer already."""
+"""`find_sides` with a model's padding ids. It may cache its result."""
 
 
 def padding_ids_of(modules: Sequence[nn.Module]) -> list[int]:
@@ -174,9 +176,9 @@ def trim(batch: Any, sides: Sequence[Side], widths: Sequence[int]) -> tuple[Any,
 
 
 def with_padding(batch: Any) -> Any:
-    """Return the batch with one token masked in each mask that has no padding; itself if there is none.
+    """Return the batch with one token masked in each mask that has no padding, or unchanged without such a mask.
 
-    A mask is what has ones for all tokens of another tensor, or False if it marks the padding.
+    A tensor counts as such a mask if it has ones for all tokens of another tensor, or False if it marks the padding.
     """
     fields = fields_of(batch)
     num_fields_by_shape = Counter(tensor.shape[:2] for tensor in fields.values())
@@ -272,7 +274,7 @@ def _find_fills(
 
 
 def _fills_of_masks(matrices: Mapping[str, Tensor], left: bool) -> dict[str, Fill]:
-    """Return them for the masks that may be another text's. What such a mask shows is real, wherever it is."""
+    """Return the fills of masks that may belong to another text. A token that such a mask shows is always real."""
     fills: dict[str, Fill] = {}
     for name, matrix in matrices.items():
         if not may_be_mask(name, matrix):
@@ -286,7 +288,10 @@ def _fills_of_masks(matrices: Mapping[str, Tensor], left: bool) -> dict[str, Fil
 def _instead_of_last_tokens(
     texts: Mapping[str, Tensor], fills: Mapping[str, Fill], known: Sequence[Fill], padded: Tensor, left: bool
 ) -> dict[str, Fill]:
-    """Return other fills for the texts whose own is neither a ``known`` one, nor proven by holding all the padding."""
+    """Return new fills for texts whose guessed fill may be just their last token.
+
+    A fill is trusted if it is ``known``, or if it occupies all of the padding.
+    """
     trusted = list(known)
     if padded.sum() >= _TELLING_POSITIONS and padded.sum(1).max() >= _TELLING_RUN:
         trusted += [fills[name] for name, ids in texts.items() if not _is_real(ids, fills[name], left)[padded].any()]
@@ -300,7 +305,7 @@ def _instead_of_last_tokens(
 
 
 def _hidden_value(mask_name: str) -> int:
-    """A mask with "pad" in its name marks the padding, and any other the real tokens."""
+    """Return a mask's value at the padding. A mask with "pad" in its name marks padding, and any other real tokens."""
     return 1 if "pad" in mask_name else 0
 
 
@@ -399,7 +404,7 @@ def unmarked_padding(fields: Mapping[str, Tensor]) -> str:
 
 
 def is_readable_sequence(field: Tensor) -> bool:
-    """Whether it may be a sequence of floats. Reading one on a GPU would make the host wait."""
+    """Whether a field may be a sequence of floats, and is on the CPU. Reading from a GPU would make the host wait."""
     is_dense = field.layout == torch.strided and not field.is_nested
     return is_dense and field.is_floating_point() and field.dim() > 1 and field.is_cpu
 

@@ -1,4 +1,4 @@
-"""A batch as a list of samples from which microbatches are selected."""
+"""Presents a batch as a list of samples from which microbatches are selected, and walks over its tensors."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ class Rows(NamedTuple):
     """The samples of a batch.
 
     Args:
-        batch: the whole batch.
-        size: its number of samples.
-        select: makes a batch of some of them.
-        is_aligned: whether sample i is row i of every tensor.
+        batch: The whole batch.
+        size: The number of samples.
+        select: Makes a batch of the samples with the given indexes.
+        is_aligned: Whether sample i is row i of every tensor.
     """
 
     batch: Any
@@ -38,7 +38,7 @@ class Rows(NamedTuple):
         """Find the samples, or say why they cannot be found.
 
         Raises:
-            ValueError: ``split`` returned something else than a number and a function.
+            ValueError: ``split`` returned something other than a number and a function.
         """
         if split is not None:
             returned: Any = split(batch)

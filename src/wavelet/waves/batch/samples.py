@@ -1,4 +1,4 @@
-"""Finding along which dimensions and lists a batch has its samples, and selecting some of them.
+"""Finds the dimensions and lists along which a batch has its samples, and selects some of the samples.
 
 1. A tensor or an array has its samples along its first dimension.
 2. Strings, flags and None belong to all samples.
@@ -32,10 +32,10 @@ _MAX_ENCODINGS = 3
 _RUN = 4
 """`Samples.some` takes so many neighbours at a time, to keep samples together that belong together."""
 _MIN_UNCOMMON = 10
-"""The least of the uncommon numbers of samples. Below it, too few are left to drop any."""
+"""The smallest count to which `Samples.some` rounds down. Below it, too few samples are left to drop any."""
 
 _Layout = Any
-"""Where a value has its samples: for a container of fields, a tuple with the layout of each; else one of these."""
+"""Where a value has its samples: one of the four constants below, or for a container a tuple of its fields' layouts."""
 _SHARED = None
 _ALONG_ROWS = "cut"
 _LIST_OF_SAMPLES = "cut, as a list"
@@ -49,10 +49,10 @@ class Part(NamedTuple):
     """Some samples of a batch.
 
     Args:
-        batch: of the kind that the loss function takes.
-        samples: how many; None if that cannot be told, which only matters where a batch is divided.
-        numbers: their indexes in a larger batch; None for all.
-        copies: those of its tensors that are not the loader's.
+        batch: A batch in the form that the loss function takes. Before `Samples.cut` it still holds all samples.
+        samples: The number of samples in this part; None if unknown, which matters only where a batch is divided.
+        numbers: The indexes of the samples in the larger batch; None for all samples.
+        copies: The tensors that were made for this part, and so are not the data loader's.
     """
 
     batch: Any
@@ -65,7 +65,7 @@ class Samples:
     """Finds and selects the samples of batches, and remembers the layout of each kind of batch.
 
     Args:
-        shares_numbers: whether single numbers belong to all samples too. Only a gradient check can make that safe.
+        shares_numbers: Whether scalars are shared by all samples too. Only a gradient check can make that safe.
     """
 
     def __init__(self, *, shares_numbers: bool = False) -> None:
@@ -75,10 +75,10 @@ class Samples:
     def share_out(self, batch: Any, count: int, *, least: int = 1) -> list[Part]:
         """Assign the samples to ``count`` parts, of which the first may have one more. Each still needs `cut`.
 
-        The last ones are empty where the others would have fewer than ``least`` samples.
+        The last parts are empty where the others would have fewer than ``least`` samples.
 
         Raises:
-            ValueError: it cannot be told where the samples are; says why.
+            ValueError: The samples cannot be found. The message says why.
         """
         if count == 1:
             return [Part(batch, self.count(batch))]
@@ -102,7 +102,7 @@ class Samples:
         return part._replace(batch=batch, copies=copies)
 
     def divide(self, batch: Any, count: int) -> list[Part]:
-        """Return the parts of `share_out`, each of them cut. Raises as that does."""
+        """Return the parts of `share_out`, each of them cut. Raises the same errors as `share_out`."""
         return list(map(self.cut, self.share_out(batch, count)))
 
     def some(self, batch: Any, most: int, *, uncommon: bool = True) -> Part:
@@ -129,7 +129,7 @@ class Samples:
             return None
 
     def find(self, batch: Any) -> int | None:
-        """Return the number of samples, or None without any. Raises a ValueError that says why it cannot be told."""
+        """Return the number of samples, or None without any. Raises a ValueError if the number is unclear."""
         kind = _batch_kind(batch)
         if self._shares_numbers:
             batch = map_tensors(batch, lambda value: None if _is_number(value) else value)
@@ -184,10 +184,10 @@ def shared_out(samples: int, count: int) -> list[list[int]]:
 
 
 def _readings(value: Any, earlier_layout: _Layout, *, outermost: bool = False) -> _Readings:
-    """Return all readings of a value. For a list that has several, the layout of an earlier batch decides.
+    """Return each way to read a value as samples. If a list has several, the layout of an earlier batch decides.
 
     Raises:
-        ValueError: there is none.
+        ValueError: The value cannot be read as samples.
     """
     if isinstance(value, (Tensor, numpy.ndarray)):
         return {_num_rows(value): _ALONG_ROWS}

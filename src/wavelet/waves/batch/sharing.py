@@ -1,4 +1,4 @@
-"""Keeping samples with a common prefix in one microbatch, where that prefix is computed once.
+"""Keeps samples with a common prefix in one microbatch, where that prefix is computed once.
 
 For example, two prompts of 100 tokens have eight completions of 20 each. Four microbatches that are sorted by length
 may each compute both prompts, which makes 1,120 tokens. One microbatch for each prompt makes 520.
@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from wavelet.waves.batch import cost
 
 Tokens = NDArray[numpy.int64]
-"""With shape (samples, positions), and negative at the padding."""
+"""Token ids of shape (samples, positions), which are negative at the padding."""
 
 
 class Prefixes(NamedTuple):
@@ -31,7 +31,7 @@ def in_order(tokens: Tokens) -> tuple[NDArray[numpy.int64], NDArray[numpy.int64]
     """
     order = numpy.lexsort(tokens.T[::-1])
     is_equal = tokens[order[1:]] == tokens[order[:-1]]
-    return order, is_equal.cumprod(1).sum(1)  # equal tokens after a difference are no prefix
+    return order, is_equal.cumprod(1).sum(1)  # equal tokens after a difference are not part of the prefix
 
 
 def best_groups(
@@ -43,12 +43,12 @@ def best_groups(
     overlaps: bool,
     padding: float,
 ) -> cost.Grouping:
-    """Compare the groups that the lengths suggest with as many or fewer that follow the prefixes.
+    """Return the best of the grouping ``by_length`` and the groupings by prefix that have as many groups or fewer.
 
     The other arguments are those of `cost.best_groups`.
     """
     tokens, all_lengths = prefixes
-    # The cost model counts only the fields that it can trim. Equal prompts have no padding, and so are none of those.
+    # The cost model counts only the fields that it can trim. Equal prompts have no padding, and so are not counted.
     scale = lengths.sum() / all_lengths.sum()
 
     def time_of(groups: list[list[int]]) -> float:
