@@ -1,4 +1,4 @@
-"""Reading from the arguments of an operator which dimensions it works on, and how much it multiplies."""
+"""Classifies operator calls by their arguments: which dimensions they work on, and how much they multiply."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def treats_rows_alike(func: Any, args: Any, kwargs: Any) -> bool:
 
 
 def runs_over_features(func: Any, args: Any, kwargs: Any) -> bool:
-    """Whether a softmax or a reduction runs over the last dimension, and keeps that."""
+    """Whether a softmax or a reduction runs over the last dimension, and keeps that dimension."""
     dim = args[1] if len(args) > 1 else kwargs.get("dim")
     if type(dim) is not int or dim != -1:
         return False
@@ -84,8 +84,9 @@ def index_of_tokens(index: tuple[Any, ...], are_full: list[bool], num_dims: int)
     """Return the part of an index that selects tokens; None unless it is known to keep all of their features.
 
     Args:
-        index, are_full: the items of the index, and `is_full_slice` of each.
-        num_dims: of the indexed tensor.
+        index: The items of the index.
+        are_full: Whether each item is a full slice.
+        num_dims: The number of dimensions of the indexed tensor.
     """
     # After an ellipsis or a new axis, the position of an item no longer tells which dimension it indexes.
     if any(item is Ellipsis or item is None or type(item) is Deferred for item in index):
@@ -104,9 +105,9 @@ def _num_indexed_dims(item: Any) -> int:
 
 
 def multiplications(func: Any, args: Any, result: Any) -> int:
-    """Return those that one of the `PRODUCTS` has made with weights, so that ``schedule.computed`` counts them."""
+    """Return how many multiplications with weights one of the `PRODUCTS` has made, for ``schedule.computed``."""
     if func is torch.einsum:
-        return _of_einsum(*args)
+        return _einsum_multiplications(*args)
     if len(args) < 2 or (func in MATRIX_PRODUCTS and not any(map(is_weight, args))):
         return 0
     if func is F.conv1d:  # over a sequence, where it may be a third of the work on audio
@@ -119,7 +120,7 @@ def multiplications(func: Any, args: Any, result: Any) -> int:
     return int(result.numel() * left.size(-1))
 
 
-def _of_einsum(equation: Any, *operands: Any) -> int:
+def _einsum_multiplications(equation: Any, *operands: Any) -> int:
     if not isinstance(equation, str) or len(operands) != 2 or not any(map(is_weight, operands)):
         return 0
     sizes: dict[str, int] = {}

@@ -8,7 +8,7 @@ make it in two ways, and has done neither:
    plain loop's. All other waiting steps run too, since their operands could be written from now on.
 
 For example, queries of shape (2, 5, 16) with 8 real tokens are viewed as (2, 5, 4, 4) and transposed to (2, 4, 5, 4).
-Their packed rows have the shape (8, 4, 4), and the transposition has nothing to do on those.
+Their packed rows have the shape (8, 4, 4), and the transposition leaves the rows unchanged.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ class Constant:
     """An ordinary operand that may differ between tokens, such as the cosines of a rotary embedding.
 
     Args:
-        tensor: as the operator got it.
-        form, layout: of the operator's other operand.
+        tensor: The operand, as the operator got it.
+        form, layout: The form and the token layout of the operator's `Arranged` operand.
     """
 
     def __init__(self, tensor: Tensor, form: TokenForm, layout: Layout) -> None:
@@ -48,7 +48,7 @@ class Constant:
         self.row_type = TensorType((0, *features_of(self._sizes, form.position_dim)), tensor.dtype, tensor.device)
 
     def packed(self, memo: Memo) -> Tensor:
-        """Return its entries for the real tokens."""
+        """Return the operand's entries for the real tokens."""
         key = id(self.tensor), self._sizes, self._position_dim, self._layout
         if key not in memo:
             sizes = list(self._sizes)
@@ -60,16 +60,16 @@ class Constant:
 
 
 class PackedStep:
-    """One operator that waits to run in either way.
+    """One deferred operator, which can run on packed rows or on the unpacked tensors.
 
     Args:
-        call: the function, the positional and the named arguments with which it was called.
-        on_rows: takes the packed rows of the ``operands``; None if the first of those are its result too.
-        context: of the call; None for a view, which is the same under all modes.
-        scope: in which it waits.
+        call: The function, and the positional and named arguments with which it was called.
+        on_rows: Computes the result from the packed rows of ``operands``; None to pass on the first operand's rows.
+        context: The grad mode and autocast of the call; None for a view, which is the same under all modes.
+        scope: The checkpointed block, or the whole forward, in which the step waits.
 
     Attributes:
-        depth: the length of the longest chain of steps that ends with it.
+        depth: The length of the longest chain of steps that ends with this step.
     """
 
     def __init__(
@@ -94,13 +94,13 @@ class PackedStep:
         scope.add(self, is_step=True)
 
     def packed(self, memo: Memo) -> Any:
-        """Return its result for the real tokens."""
+        """Return the operator's result for the real tokens."""
         if self not in memo:
             memo[self] = self._rows(memo) if self._context is None else self._context.call(self._rows, memo)
         return memo[self]
 
     def dense(self) -> Any:
-        """Return the result of the call itself."""
+        """Return the result of the original call, on unpacked tensors."""
         if self.is_waiting:
             self.is_waiting = False
             func, *arguments = self._call
@@ -112,7 +112,9 @@ class PackedStep:
         return self._result
 
     def _rows(self, memo: Memo) -> Any:
-        operands = [each.get(None) if isinstance(each, TokenRows) else each.packed(memo) for each in self._operands]
+        operands = [
+            operand.get(None) if isinstance(operand, TokenRows) else operand.packed(memo) for operand in self._operands
+        ]
         return operands[0] if self._on_rows is None else self._on_rows(*operands)
 
 
@@ -120,9 +122,10 @@ class Arranged(Lazy):
     """Stands for a result of a `PackedStep`.
 
     Attributes:
-        step, place: the step, and which of its results this is if it has several.
-        token_layout: of its tokens.
-        form: says where it has them.
+        step: The step that computes this tensor.
+        place: The index of this tensor among the step's results; None if the step returns one tensor.
+        token_layout: Says which tokens are real.
+        form: The tensor's shape, the dimension of its positions and the type of its packed rows.
     """
 
     part = PACKED_ATTENTION
@@ -134,7 +137,6 @@ class Arranged(Lazy):
 
     @staticmethod
     def of(step: PackedStep, place: int | None, layout: Layout, form: TokenForm, *, requires_grad: bool) -> Arranged:
-        """Make one."""
         shape, _, (_, dtype, device) = form
         arranged: Arranged = wrapper_of(Arranged, shape, dtype, device, requires_grad=requires_grad)
         arranged.step = step

@@ -1,4 +1,4 @@
-"""The operators between a linear layer and attention, which return `Arranged` tensors.
+"""Keeps tokens packed through the operators between a linear layer and attention, by returning `Arranged` tensors.
 
 A call is translated into one on packed rows: a view by `views`, and arithmetic here. Unless it is sure to leave every
 token's features with that token, it has no translation, and runs on unpacked tensors.
@@ -34,7 +34,7 @@ from wavelet.waves.skipping.views import SPLITS_FEATURES, VIEWS, TokenForm, tran
 
 
 class _Translation(NamedTuple):
-    """A call on packed rows, its operands, and where its result has the positions. None does nothing to the rows."""
+    """A call on packed rows (None if they stay unchanged), its operands, and its result's dimension of positions."""
 
     on_rows: Postponed | None
     operands: Sequence[Arranged | Constant]
@@ -77,8 +77,10 @@ def of_attention(ledger: Ledger, scope: BlockScope, layout: Layout, output: Tens
 def are_packed_heads(tensors: Sequence[Any]) -> bool:
     """Whether a query, a key and a value are `Arranged` as attention takes them, and can still give their rows."""
     return len(tensors) == 3 and all(
-        type(each) is Arranged and each.step.is_waiting and (len(each.form.shape), each.form.position_dim) == (4, 2)
-        for each in tensors
+        type(tensor) is Arranged
+        and tensor.step.is_waiting
+        and (len(tensor.form.shape), tensor.form.position_dim) == (4, 2)
+        for tensor in tensors
     )
 
 
@@ -90,7 +92,7 @@ def _is_usable(operand: Any, scope: BlockScope) -> bool:
 
 
 def _passes_gradient_on(operand: Tensor) -> bool:
-    """Without the grad mode a view requires a gradient like its base, and passes none on."""
+    """False for a trained operand under ``no_grad``, whose view would require a gradient but pass none on."""
     return torch.is_grad_enabled() or not operand.requires_grad
 
 
@@ -129,7 +131,7 @@ def _view(ledger: Ledger, scope: BlockScope, func: Any, args: Any, kwargs: Any) 
     requires_grad = values.requires_grad
     if isinstance(results, TokenForm):
         return Arranged.of(step, None, layout, results, requires_grad=requires_grad)
-    parts = (Arranged.of(step, place, layout, each, requires_grad=requires_grad) for place, each in enumerate(results))
+    parts = (Arranged.of(step, place, layout, part, requires_grad=requires_grad) for place, part in enumerate(results))
     return tuple(parts)
 
 

@@ -1,8 +1,8 @@
 """Tensors that stand for packed rows, and are unpacked only for an operator that needs every position.
 
 The forward holds a `Deferred` tensor, which has a shape but no values. It shares a `Storage` with its views. The
-storage holds `TokenRows`, which may exist or wait to be computed. Those never change. Writes go to the dense tensor of
-the storage, which is packed again when it is next read.
+storage holds `TokenRows`, which may exist or wait to be computed. The rows never change. Writes go to the dense tensor
+of the storage, which is packed again when it is next read.
 
 For example, two texts of 3 and 5 tokens are padded to ids of shape (2, 5). A linear layer with 16 outputs returns a
 `Deferred` of shape (2, 5, 16), whose packed matrix is (8, 16).
@@ -38,15 +38,15 @@ class Storage:
     """What a deferred tensor shares with its views: its rows and, once that was needed, the tensor itself.
 
     Args:
-        rows: its values until an operator writes to it.
-        scope: the checkpointed block, or the whole forward, in which it was made.
+        rows: The tensor's values, until an operator writes to the tensor.
+        scope: The checkpointed block, or the whole forward, in which the tensor was made.
 
     Attributes:
-        packed: the values of those rows, if they have existed from the start and nothing can have been written.
+        packed: The packed matrix, if it has existed from the start and nothing can have been written; else None.
     """
 
     _dense: Tensor | None = None
-    _version = 0  # that of the dense tensor when it was computed
+    _version = 0  # the version of the dense tensor when it was computed
     _after_unpacking: Callable[[], None] | None = None
 
     def __init__(self, rows: TokenRows, scope: BlockScope) -> None:
@@ -65,7 +65,7 @@ class Storage:
 
     @property
     def is_written(self) -> bool:
-        """Whether an operator has changed it in place."""
+        """Whether an operator has changed the tensor in place."""
         return self._dense is not None and version_of(self._dense) != self._version
 
     def rows(self) -> TokenRows:
@@ -90,14 +90,14 @@ class Storage:
 
 
 class Lazy(Tensor):
-    """Stands for a tensor that is not computed yet. Any operator that does not know it computes it."""
+    """Stands for a tensor that is not computed yet. An operator without a handler triggers the computation."""
 
     part: ClassVar[Feature] = TOKENS
     """The part of the fast path without which there would be an ordinary tensor."""
 
     @abstractmethod
     def value(self) -> Tensor:
-        """Return the tensor."""
+        """Return the ordinary tensor, computing it if necessary."""
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -126,7 +126,7 @@ class Deferred(Lazy):
 
     @staticmethod
     def of(storage: Storage, rows: TokenRows, tokens: tuple[int, ...]) -> Deferred:
-        """Make one whose shape starts with ``tokens``, given the current rows of its storage."""
+        """Make a deferred tensor whose shape starts with ``tokens``, given the current rows of its storage."""
         like = rows.row_type if rows.values is None else rows.values
         dtype, device = like.dtype, like.device
         shape = *tokens, like.shape[1]
@@ -167,7 +167,7 @@ class Waiting(Protocol):
     """The storage of deferred tensors, or the step that makes arranged ones."""
 
     def dense(self) -> Any:
-        """Compute it."""
+        """Compute and return the unpacked result."""
 
 
 class PackedTensor(NamedTuple):
@@ -179,15 +179,15 @@ class PackedTensor(NamedTuple):
 
 
 class BlockScope:
-    """The whole forward, or one run of a checkpointed block. It numbers what waits in it, in the order of making.
+    """The whole forward, or one run of a checkpointed block. It numbers its storages and steps as they are made.
 
     Args:
-        kept: the numbers of those to keep alive, since the first run of the block has computed them.
+        kept: The numbers of the storages and steps to keep alive, since the block's first run has computed them.
 
     Attributes:
-        hooks: the saved-tensor hooks under which it began.
-        flushed: the numbers of those that a flush has computed.
-        last_packed: the last ordinary tensor whose rows were taken.
+        hooks: The saved-tensor hooks under which the scope began.
+        flushed: The numbers of the storages and steps that a flush has computed.
+        last_packed: The last ordinary tensor whose rows were taken.
     """
 
     def __init__(self, kept: Collection[int] = ()) -> None:
@@ -220,7 +220,7 @@ class BlockScope:
         self.last_packed = None
 
     def flush(self) -> None:
-        """Compute all that is still alive."""
+        """Compute all storages and steps that are still alive."""
         self.last_packed = None
         self.flush_steps()  # first, since they keep storages alive
         self._compute(self._storages)

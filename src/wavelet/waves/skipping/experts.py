@@ -1,7 +1,8 @@
-"""Following tokens into a mixture of experts, so that those skip the padding too.
+"""Follows tokens into a mixture of experts, so that the experts skip the padding too.
 
 1. ``hidden[index]`` on flattened tokens gives its result a layout of its own, which knows the rows that are padding.
-2. An expert's linear layers skip by it as all others do. A grouped product runs on the packed rows, with new offsets.
+2. An expert's linear layers skip by that layout, like any other layer. A grouped product runs on the packed rows, with
+   new offsets.
 3. That layout ends at the first operator that may move rows, whose result descends from the original tokens again.
 
 For example, of the tokens 0 to 3 the last is padding. Two experts get the rows [0, 3, 1, 2, 3] with the offsets [2, 5].
@@ -25,13 +26,16 @@ from wavelet.waves.skipping.arguments import index_of_tokens, is_full_slice
 from wavelet.waves.skipping.rows import ComputedRows, TokenRows
 
 _LOWEST_PRIORITY = False, -1
-"""Where the experts' results are added to the original tokens, the layout of those holds."""
+"""Where the experts' results are added to the original tokens, the layout of the original tokens wins."""
 _COMBINE_RESULTS = "IndexAdd", "IndexPut", "IndexCopy", "Scatter"
-"""The beginnings of the names of the nodes that put the experts' results back among the tokens."""
+"""The name prefixes of the nodes that put the experts' results back among the tokens."""
 
 
 class ExpertUnreached(Unsuitable):
-    """The plain loop may route padding to an expert that no real token reaches, and then gives it zeros for None."""
+    """No real token reaches an expert.
+
+    The plain loop may route padding to it, and give it a zero ``.grad``, not None.
+    """
 
     features = Feature.TOKENS, Feature.TRIM
 
@@ -45,7 +49,7 @@ class RoutedLayout(Layout):
 
 
 def require_reached_experts(tree: ModuleTree, graph: Graph, leaf_ids: Collection[int]) -> None:
-    """Raise `ExpertUnreached` if a list of modules gets routed tokens, and a trained one is not among these leaves.
+    """Raise `ExpertUnreached` if a list of modules gets routed tokens, and a trained member is not in ``leaf_ids``.
 
     A list whose results are not put back by their indexes gets all tokens, as the layers under LayerDrop do.
     """
@@ -68,7 +72,10 @@ def require_reached_experts(tree: ModuleTree, graph: Graph, leaf_ids: Collection
 
 
 def _trained_ids(module: nn.Module) -> set[int]:
-    """Tokens are not routed to a table, and a list of those, as for positional biases, may have one that is unused."""
+    """Return the ids of a module's trained parameters, except for embeddings.
+
+    Tokens are not routed to embeddings, and a list of them, as for positional biases, may have an unused member.
+    """
     layers = (layer for layer in module.modules() if not isinstance(layer, nn.Embedding))
     return {id(weight) for layer in layers for weight in layer.parameters(recurse=False) if weight.requires_grad}
 
@@ -77,8 +84,8 @@ def rows_taken(values: Tensor, index: tuple[Any, ...], layout: Layout) -> Tensor
     """Return the flat positions that ``values[index]`` lists, if it takes whole rows of the flattened tokens."""
     if isinstance(layout, RoutedLayout) or values.shape[:-1] != (layout.size,):
         return None
-    of_tokens = index_of_tokens(index, list(map(is_full_slice, index)), values.dim())
-    positions = of_tokens[0] if of_tokens else None
+    token_index = index_of_tokens(index, list(map(is_full_slice, index)), values.dim())
+    positions = token_index[0] if token_index else None
     is_list = type(positions) is Tensor and positions.dim() == 1 and positions.dtype == torch.int64
     return positions if is_list else None
 
@@ -96,7 +103,7 @@ def is_grouped_by_rows(args: Any, kwargs: dict[str, Any]) -> bool:
 
 
 def grouped_product(func: Any, rows: TokenRows, weights: Tensor, options: dict[str, Any]) -> TokenRows:
-    """Compute such a product for the real tokens."""
+    """Compute a grouped product that `is_grouped_by_rows`, for the real tokens only."""
     num_real_before = F.pad(rows.layout.real.cumsum(0), (1, 0))
     offsets = num_real_before[options["offs"]].to(options["offs"].dtype)
     outputs = func(rows.get(None), weights, **{**options, "offs": offsets})

@@ -1,4 +1,4 @@
-"""One attempt at a batch with rewritten operators: what surrounds its forwards, and what follows if it fails."""
+"""Runs one attempt at a batch with skipping and the fast kernels, and decides what to give up if it fails."""
 
 from __future__ import annotations
 
@@ -51,22 +51,22 @@ class FastPath:
     ``dataclasses.replace`` starts with a new ledger.
 
     Args:
-        verdict: of the check that allows it.
-        parts: those that are on.
-        sides_of: finds the padding of a batch.
-        sharded: the modules whose weights FSDP gathers in this forward, which then always runs to its end.
-        is_trial, stand_ins: as for the `Ledger`.
-        is_bounded: whether the forward must take no more memory than a `measuring` one of the same shapes.
-        gates: the modules before which a budget may let the forward wait.
+        verdict: What the checks and earlier batches of this kind have shown about the fast path.
+        parts: The parts of the fast path that are on.
+        sides_of: Finds the padding of a batch.
+        sharded: The modules whose weights FSDP gathers in this forward, which then always runs to its end.
+        is_trial: Whether a few samples stand for a batch, so that each part is used however little it saves.
+        stand_ins: The values at skipped tokens in a run that is compared with the plain loop; None in any other.
+        is_bounded: Whether the forward must take no more memory than a ``measuring`` forward of the same shapes.
+        gates: The modules before which a budget may let the forward wait.
         verifies: False if a failure must not end the forward, as when an attempt that has failed is repeated.
-        is_on_gpu: whether the model is.
         has_dropout: False gives the fast dropout masks that keep everything, as a sandbox has them anyway.
-        masked: the modules whose masks may show padding that the loss has made.
-        early: the ids of the weights that the verdict names so.
-        weight_names: of the model's parameters, by their ids.
-        is_audited: whether audits are on, which then see each new line of the forward.
-        skips_floats: whether the batch's padded sequences of floats are skipped too.
-        is_verified: whether its forwards must be even if they skip nothing, since they leave out DDP without a check.
+        masked: The modules whose masks may show padding that the loss has made.
+        early: The ids of the weights whose layers need all real tokens, and so are not deferred.
+        weight_names: The names of the model's parameters, by id.
+        is_audited: Whether audits are on, which then see each new line of the forward.
+        skips_floats: Whether the batch's padded sequences of floats are skipped too.
+        is_verified: Whether to verify the forwards even if they skip nothing, since they bypass DDP without a check.
         evaluates: Whether no backward follows, so that `Shadows` must show a read of the padding.
     """
 
@@ -128,7 +128,7 @@ class FastPath:
         return min(1.0, products.computed / products.total) if products.total else 1.0
 
     def as_checked(self) -> FastPath:
-        """Return it without the parts that a check must first have seen at work, and has not."""
+        """Return a copy without the parts that need a check's confirmation and do not have it yet."""
         unconfirmed = GUESSES - self.verdict.confirmed
         if self.is_bounded and not FastAttention.added_operators <= self.verdict.added:
             # Memory is measured anew for other parts, which a kernel that has had nothing to do should not cause.
@@ -136,9 +136,9 @@ class FastPath:
         return replace(self, parts={*self.parts} - unconfirmed)
 
     def around_split_modules(self) -> FastPath | None:
-        """Return what is left of it if modules run as microbatches, which get skipping but no layout of ours."""
-        of_images = {kernel.feature for kernel in KERNELS if kernel.changes_layout}
-        return replace(self, parts={*self.parts} - of_images) if self.skips else None
+        """Return a copy without the image kernels, for modules that run as microbatches; None if it skips nothing."""
+        image_kernels = {kernel.feature for kernel in KERNELS if kernel.changes_layout}
+        return replace(self, parts={*self.parts} - image_kernels) if self.skips else None
 
     def key(self) -> str:
         """Name the parts, for the keys under which measurements are stored."""
@@ -187,7 +187,7 @@ class FastPath:
 
     @contextmanager
     def verifying(self) -> Iterator[None]:
-        """Take any refusal for a failure of skipping."""
+        """Record any `Refused` that is raised in this context as a failure of skipping."""
         try:
             yield
         except Refused as error:
@@ -209,14 +209,14 @@ class FastPath:
             self.ledger.verify_surviving_tensors()
             return
         require_gradient_in_masked_calls(self.ledger, graph)
-        if is_whole and self.is_compared:  # an audit, which is a better judge of them than the check
+        if is_whole and self.is_compared:  # an audit, which is a better judge of the nodes than the check
             self.verdict.operators.update(operators_of(graph))
         elif is_whole and not self.is_trial:
             with self.verifying():
                 require_checked_operators(graph, self.verdict.operators, self._added_by_kernels() | added)
 
     def require_compared_values(self) -> None:
-        """Verify that an audit has compared each kind of value that the forward has kept, unless this is one."""
+        """Verify that an audit has compared each kind of value that the forward has kept, except in an audit."""
         places = self.ledger.kept_in - self.verdict.kept_in if self.is_audited else self.ledger.kept_in
         is_audit = self.is_audited and self.is_compared
         if places and not is_audit:
@@ -267,7 +267,10 @@ class FastPath:
         return True
 
     def refusal_for(self, error: Exception, where: str) -> Refusal:
-        """Return what an error says. An extension that reads the memory of queries raises only if they stay packed."""
+        """Return the refusal for an error, which may blame the packed attention.
+
+        An extension that reads the memory of queries raises only if they stay packed.
+        """
         refusal = refusal_for(error, "the loss", where)
         has_plain_loop_passed = self.is_trial or self.is_compared
         if refusal.code is Code.RAISED and has_plain_loop_passed and self.ledger.has_arranged:

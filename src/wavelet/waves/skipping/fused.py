@@ -115,8 +115,8 @@ class PerToken(Lazy):
     """Stands for one output of a `FusedCall`, in any shape.
 
     Attributes:
-        call, position: the call, and which of its outputs this is.
-        features: how many numbers it has for each token.
+        call, position: The call, and which of its outputs this is.
+        features: How many numbers the output has for each token.
     """
 
     call: FusedCall
@@ -125,7 +125,7 @@ class PerToken(Lazy):
 
     @staticmethod
     def of(call: FusedCall, position: int, shape: tuple[int, ...], like: Tensor) -> PerToken:
-        """Make one; ``like`` is the output for no token."""
+        """Make a lazy output. ``like`` is the output of a call on zero tokens."""
         lazy: PerToken = wrapper_of(PerToken, shape, like.dtype, like.device, requires_grad=like.requires_grad)
         lazy.call = call
         lazy.position = position

@@ -1,4 +1,4 @@
-"""Predicting from a batch's own size and padding whether skipping pays for that batch.
+"""Predicts from a batch's own size and padding whether skipping pays for that batch.
 
 A check measures what holds for all batches of a kind: the cost of a forward, and the share of a real token's
 products that is still computed. For example, if that share is 0.8, a batch that is half padding computes 0.4.

@@ -1,4 +1,4 @@
-"""Whether skipping pays on a GPU, where the host must launch the kernels faster than the GPU runs them.
+"""Predicts whether skipping pays on a GPU, where the host must launch the kernels faster than the GPU runs them.
 
 No GPU has confirmed the predictions. `wavelet doctor --device cuda` tests them.
 """
@@ -32,10 +32,10 @@ class GpuWorkload(NamedTuple):
     """What a forward does without skipping, as the check has counted it.
 
     Args:
-        products, written, saved: the operations of its matrix products, and the bytes that it writes and that it keeps
-            for the backward, for each element of the batch.
-        launches, operators: how many kernels it launches, and how many operators it calls, views included.
-        is_half: whether it computed in 16 bits even in the check, which turns the engine's autocast off.
+        products: The operations of the matrix products, per element of the batch.
+        written, saved: The bytes that the forward writes, and that it saves for the backward, per element of the batch.
+        launches, operators: The numbers of kernel launches and of operator calls, views included.
+        is_half: Whether the forward computed in 16 bits even in the check, which turns the engine's autocast off.
     """
 
     products: float
@@ -57,7 +57,7 @@ class GpuWorkload(NamedTuple):
     ) -> bool:
         """Whether a batch is predicted to be faster on ``gpu`` if it computes only this share of the products.
 
-        ``half`` is the dtype of what it computes in 16 bits, if anything.
+        ``is_cast`` says whether autocast is on, and ``half`` is the dtype of any 16-bit computation.
         """
         if not cost.MIN_WORK:  # `wavelet.testing.as_large_model`
             return True
@@ -73,7 +73,10 @@ class GpuWorkload(NamedTuple):
     def _speedup(
         self, rates: GpuRates, elements: int, computed: float, microbatches: int, half: torch.dtype, *, is_cast: bool
     ) -> float:
-        """Return the plain loop's seconds over those with skipping. A pass takes the longer of host and GPU."""
+        """Return the plain loop's seconds divided by the seconds with skipping.
+
+        A pass takes the longer of host and GPU.
+        """
         product_seconds = elements * self.products / (EFFICIENCY * self._product_rate(rates, half, is_cast=is_cast))
         # An operator reads about as much as it writes. Packing adds about what the packed operators save.
         moved_bytes = 2 * self._bytes(self.written, elements, is_cast=is_cast)

@@ -1,4 +1,4 @@
-"""The head and its cross-entropy in chunks of tokens, so that the logits never exist together.
+"""Computes the output layer and its cross-entropy in chunks of tokens, so that the logits never exist all at once.
 
 1. Only torch's own operators are used. A custom autograd function would keep the backward on one wave, and would hide
    the loss's divisor from the verification.
@@ -32,17 +32,18 @@ CHUNK_ON_GPU = 2048
 MIN_TERMS = 8192
 """A shorter sum over the vocabulary stays well within the checks' tolerance, however it is added."""
 MIN_ROWS = 32
-"""Enough for eight threads, and for the fast product, whose order of adding does not depend on the rows."""
+"""The rows to which `with_enough_rows` pads a product. They are enough for eight threads, and for the fast product,
+whose order of adding does not depend on the rows."""
 
 
 def chunked_cross_entropy(scores: TokenRows, wanted: Tensor, targets: Tensor, options: Any, *, always: bool) -> Any:
     """Return the cross-entropy of some rows, or None if it is not worth chunks or they cannot express it.
 
     Args:
-        scores: the logits.
-        wanted, targets: the rows that have a label, and those labels.
-        options: the keyword arguments of ``cross_entropy``.
-        always: whether even one chunk is treated as such, so that fewer tokens never take more memory.
+        scores: The logits.
+        wanted, targets: The indexes of the packed rows that have a label, and their labels.
+        options: The keyword arguments of ``cross_entropy``.
+        always: Whether to take this path even for a single chunk, so that fewer tokens never take more memory.
     """
     ledger = scores.ledger
     steps = down_to_linear(scores)
@@ -113,17 +114,17 @@ def _softmax_dtype(logits: Tensor) -> torch.dtype:
 def _with_early_gradient(head: PendingRows, rows: Tensor, inputs: Tensor, labels: Tensor, weight: Tensor) -> Tensor:
     """Return the labels' log-probabilities under a frozen head. Each token's gradient is computed now, and kept."""
     log_probabilities = head.run(rows, inputs.detach()).log_softmax(1)
-    of_labels = log_probabilities.gather(1, labels)
+    label_log_probabilities = log_probabilities.gather(1, labels)
     # The gradient by the logits is one_hot - p, built in place. expm1 keeps 1 - p accurate where p is close to 1.
-    of_logits = log_probabilities.exp_().neg_().scatter_(1, labels, -of_labels.expm1())
+    logit_gradients = log_probabilities.exp_().neg_().scatter_(1, labels, -label_log_probabilities.expm1())
 
     def through_head(left: Tensor) -> Tensor:
         product: Tensor = multiply(head.ledger, torch.matmul, (left, weight), {})
         return product
 
-    gradients = with_enough_rows(through_head, of_logits, len(weight))
+    gradients = with_enough_rows(through_head, logit_gradients, len(weight))
     # The second term is zero, but gives the inputs those gradients in the backward.
-    return of_labels + ((inputs - inputs.detach()) * gradients).sum(1, keepdim=True)
+    return label_log_probabilities + ((inputs - inputs.detach()) * gradients).sum(1, keepdim=True)
 
 
 def with_enough_rows(product: Callable[[Tensor], Tensor], rows: Tensor, num_terms: int) -> Tensor:

@@ -1,4 +1,4 @@
-"""Which tokens each tensor of one forward descends from, and whether it still has them in order.
+"""Tracks which tokens each tensor of one forward descends from, and whether it still has them in order.
 
 1. An operator's result descends from its operands. It may hold values of skipped tokens wherever they went.
 2. Only a tensor that also has a `TokenPlacement` has the padding of its tokens, so only there may a layer skip any.
@@ -7,7 +7,7 @@
 5. A write that moves tokens takes the placement from all views of its target.
 
 For example, 16 learned queries attend to a text of 16 tokens. Both have the shape (samples, 16, features), and so has
-the result. That has no placement, since attention leaves nothing of the keys' positions.
+the result. The result has no placement, since attention leaves nothing of the keys' positions.
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ from wavelet.waves.skipping.placement import (
 )
 
 _WITHOUT_VALUES = operators_named("empty_like", "new_empty")
-"""An extension fills such a tensor, and it has nothing of the one that it is like."""
+"""These allocate a tensor for an extension to fill, so it descends from none of their argument's tokens."""
 SPLITS = operators_named("split", "chunk", "tensor_split", "split_with_sizes", "unbind")
-"""Each of their results is followed. Of any other operator's, such as attention's weights, only the first is."""
+"""All results of these may keep a placement. Any other operator's later results, such as attention weights, do not."""
 _LIKE_ANOTHER = operators_named("expand_as", "view_as", "reshape_as", "type_as", "to")
 """Only the first argument of these gives values."""
 _BATCHED_PRODUCTS = operators_named("baddbmm")
@@ -65,21 +65,21 @@ class Lineage:
     """The `Descent` of each tensor of one forward.
 
     Attributes:
-        has_tokens: whether any tensor has had one.
-        has_overwritten: whether any write has moved tokens.
-        unions: the layouts of rule 3, by those that they join.
+        has_tokens: Whether any tensor has had a descent.
+        has_overwritten: Whether any write has moved tokens.
+        unions: For each pair of layouts that have met at the same positions, their joint layout (rule 3).
     """
 
     def __init__(self) -> None:
         self._descents: dict[int, tuple[weakref.ref[Tensor], Descent]] = {}  # of ordinary tensors, by their ids
         self._overwritten: weakref.WeakSet[torch.UntypedStorage] = weakref.WeakSet()
-        self._taken_from = WeakIdKeyDictionary()  # for each index of rule 4, the layout
+        self._taken_from = WeakIdKeyDictionary()  # the layout from which each index has taken rows (rule 4)
         self.has_tokens = False
         self.has_overwritten = False
         self.unions: dict[tuple[Layout, Layout], Layout] = {}
 
     def descent(self, value: Any) -> Descent | None:
-        """Return that of a tensor; None for any other value."""
+        """Return the descent of a tensor; None if it has none, or for any other value."""
         if type(value) is Deferred or type(value) is Arranged:
             return self._of_lazy(value)
         entry = self._descents.get(id(value))
@@ -96,7 +96,7 @@ class Lineage:
         return None if descent is None else descent.layout
 
     def layout_of_rows(self, value: Any) -> Layout | None:
-        """Return those of a tensor only if it has a row of features for each, in their order."""
+        """Return a tensor's layout, but only if the tensor has a row of features for each token, in order."""
         if type(value) is Deferred and not self.has_overwritten:
             return value.source.layout
         descent = self.descent(value)
@@ -107,7 +107,7 @@ class Lineage:
         return layout if has_rows else None
 
     def layout_along(self, value: Any, position_dim: int) -> Layout | None:
-        """Return those of a tensor only if it has the samples first and their positions in this dimension."""
+        """Return a tensor's layout, but only if it has the samples first and the positions in ``position_dim``."""
         descent = self.descent(value)
         if descent is None or descent.placement is None:
             return None
@@ -167,13 +167,13 @@ class Lineage:
             if type(output) is not Tensor:
                 continue
             # Autograd returns a view in the place of an input that the function has returned.
-            of_input = next((descent for tensor, descent in operands if _is_same_view(tensor, output)), None)
-            layout, placement = self.descent(output) or of_input or _through_unseen_code(*operands[0], output)
+            input_descent = next((descent for tensor, descent in operands if _is_same_view(tensor, output)), None)
+            layout, placement = self.descent(output) or input_descent or _through_unseen_code(*operands[0], output)
             # The function's backward may treat each sample in a way of its own.
             self.mark(output, Descent(layout.unshared or layout, placement))
 
     def follow_write(self, func: Any, args: Any, kwargs: dict[str, Any], descent: Descent) -> None:
-        """Apply rule 5 to a call that has written, given what `after` has returned for it."""
+        """Update the descents after an in-place call (rule 5), given what `after` has returned for the call."""
         if "out" in kwargs or not self._keeps_tokens(func, args, kwargs, descent):
             for target in written_by(func, *computed((args, kwargs))):
                 self._overwrite(target)
@@ -222,22 +222,24 @@ class Lineage:
             return None
         target, *_ = args
         source = next((arg for arg in reversed(args[2:]) if isinstance(arg, Tensor)), None)
-        of_target, of_source = self.descent(target), self.descent(source)
+        target_descent, source_descent = self.descent(target), self.descent(source)
         # The features of an image descend from a table too, but only from one of positions.
-        has_text = of_source is not None and (of_source.layout.is_of_batch or of_source.layout.num_skipped > 0)
+        has_text = source_descent is not None and (
+            source_descent.layout.is_of_batch or source_descent.layout.num_skipped > 0
+        )
         if source is None or not has_text:
-            return of_target
+            return target_descent
         if func in _PUT_ROWS:
             return self._put_back(*args[:4])
-        if func is not Tensor.__setitem__ or of_target is None or (placement := of_target.placement) is None:
+        if func is not Tensor.__setitem__ or target_descent is None or (placement := target_descent.placement) is None:
             return None
-        layout = of_target.layout
+        layout = target_descent.layout
         operand = Operand(args, {}, 0, target.dim(), source.dim())
         written = placement_after(Tensor.__getitem__, operand, layout.grid, placement, target.shape, source.shape)
-        return of_target if written is not None and of_source == Descent(layout, written) else None
+        return target_descent if written is not None and source_descent == Descent(layout, written) else None
 
     def _put_back(self, target: Tensor, dim: int, index: Tensor, source: Tensor) -> Descent | None:
-        """Apply rule 4."""
+        """Return the descent of ``target`` if ``index`` puts rows back where it has taken them from (rule 4)."""
         layout = self._taken_from.get(index)
         if layout is None or dim != 0 or target.shape[:-1] != (layout.size,) or self.layout_of_rows(source) is layout:
             return None
@@ -268,7 +270,7 @@ class Lineage:
         return Descent(layout, placement)
 
     def _merged(self, func: Any, placed: Sequence[Descent]) -> Descent:
-        """Choose among the operands whose tokens a result keeps, and apply rule 3."""
+        """Choose among the operands whose tokens a result keeps, and join the layouts of texts that meet (rule 3)."""
         first = placed[0]
         if placed.count(first) == len(placed):
             return first
@@ -296,7 +298,7 @@ def at_start(layout: Layout, tensor: Tensor) -> Descent:
 
 
 def without_placement(layout: Layout) -> Descent:
-    """Return the descent of a tensor that may have these tokens anywhere, be it on their way back from an expert."""
+    """Return the descent of a tensor that may have these tokens anywhere. An expert's layout reverts to its origin."""
     return Descent(layout.origin if isinstance(layout, RoutedLayout) else layout, None)
 
 

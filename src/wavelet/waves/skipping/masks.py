@@ -1,4 +1,4 @@
-"""Reading the padding from the mask that a module is called with, where the batch does not show it.
+"""Reads the padding from the mask that a module is called with, where the batch does not show it.
 
 A loss may tokenize its texts, join prompts and completions, or put trained tokens before the embeddings. What it then
 passes as ``attention_mask`` is only a hint, since it may also hide a real token whose output the loss reads. So it is
@@ -32,7 +32,7 @@ from wavelet.waves.skipping.mode import Rewriting
 from wavelet.waves.skipping.uses import PaddingUses
 
 _INVERTED_MASK = "src_key_padding_mask"
-"""That of torch's own transformer, which is True at the padding."""
+"""The mask argument of torch's own transformer, which is True at the padding."""
 
 
 class MaskedTokens(NamedTuple):
@@ -43,9 +43,9 @@ class MaskedTokens(NamedTuple):
 
 
 class MaskReader:
-    """Tells one forward what the masks of its calls show.
+    """Hooks the modules that take an attention mask, so that one forward skips the padding which their masks show.
 
-    ``uses`` names the layouts that it makes, and ``skips_floats`` says whether the batch's may be skipped.
+    ``uses`` names the new layouts. ``skips_floats`` says whether padded sequences of floats are skipped too.
     """
 
     def __init__(
@@ -132,13 +132,16 @@ def require_gradient_in_masked_calls(ledger: Ledger, graph: Graph) -> None:
 
 
 def takes_mask(module: nn.Module) -> bool:
-    """Whether its forward has an argument for an attention mask."""
+    """Whether a module's forward has an argument for an attention mask."""
     names = _argument_names(type(module))  # type: ignore[arg-type]
     return MASK in names or _INVERTED_MASK in names
 
 
 def masked_tokens(module: nn.Module, args: Any, kwargs: dict[str, Any], *, skips_floats: bool) -> MaskedTokens | None:
-    """Return those of a call; None unless its mask has an entry for each token. Features come first, as ids do."""
+    """Return the tokens and the mask of a call; None unless the mask has an entry for each token.
+
+    Features are expected in the first argument, as ids are.
+    """
     names = _argument_names(type(module))  # type: ignore[arg-type]
     arguments = dict(zip(names, args, strict=False)) | kwargs
     mask = arguments.get(MASK)
@@ -159,9 +162,9 @@ def masked_tokens(module: nn.Module, args: Any, kwargs: dict[str, Any], *, skips
 
 
 def real_tokens_of(mask: Tensor) -> Tensor | None:
-    """Return the tokens from each row's first one to its last; None if a row has none, or the mask has other values.
+    """Return the tokens from each row's first 1 to its last; None if a row has none, or the mask has other values.
 
-    A zero between them is no padding. It hides a token from attention, whose own output the loss may well read.
+    A zero between them is not padding. It hides a token from attention, whose own output the loss may well read.
     """
     shown = mask == 1
     if not ((shown | (mask == 0)).all() and shown.any(1).all()):
@@ -182,5 +185,5 @@ def _records_gradient(module: nn.Module, tokens: Tensor) -> bool:
 
 @lru_cache(maxsize=1024)  # more than any model has classes, and a bound for those that are made at run time
 def _argument_names(kind: type[nn.Module]) -> list[str]:
-    forward = inspect.getattr_static(kind, "forward")  # that of a scripted module raises unless it is bound
+    forward = inspect.getattr_static(kind, "forward")  # a scripted module's forward raises unless it is bound
     return list(inspect.signature(forward).parameters)[1:] if inspect.isfunction(forward) else []

@@ -1,7 +1,8 @@
-"""Knowing on the host which token ids and labels a forward on a GPU uses, without waiting for the GPU.
+"""Keeps CPU copies of the token ids and labels that a forward uses on a GPU, so that reading them needs no wait.
 
 1. The host has a copy of the batch's integer tensors.
-2. Models shift, pad and reshape them first. Each such operator is repeated on the copies, if all its tensors have one.
+2. Models shift, pad and reshape these tensors. Each such operator is repeated on the copies, if all its operands have a
+   copy.
 3. The result is only a guess, so the GPU compares it with the real tensor. A difference fails the attempt like any
    other.
 
@@ -125,7 +126,7 @@ class Mirror:
                 return None
             self._keep(tensor, batch_values.clone())
         copy, versions_ahead = self._copies[tensor]
-        # A write that was repeated here has advanced both versions, and any other only that of the tensor.
+        # A write that was repeated here has advanced both versions, and any other only the tensor's.
         is_current = version_of(tensor) - version_of(copy) == versions_ahead
         return copy if is_current else None
 

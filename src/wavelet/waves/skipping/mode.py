@@ -1,9 +1,10 @@
-"""The mode that sees the operators of a forward, and of each checkpointed block when that is recomputed.
+"""The ``TorchFunctionMode`` that rewrites a forward's operators, also when a checkpointed block is recomputed.
 
-1. An operator goes to the mode's handler, and then to that of a fast kernel. If it has neither, or both return None,
+1. An operator goes to the mode's handler, and then to a fast kernel's handler. If it has neither, or both return None,
    torch runs it on ordinary tensors.
 2. A recomputation must repeat its forward operator by operator. So nothing stays deferred across the edge of a
-   checkpointed block, nor across that of a unit: a module whose weights FSDP frees or at which a budget counts memory.
+   checkpointed block, nor across the edge of a unit: a module whose weights FSDP frees or at which a budget counts
+   memory.
 3. Code that may run again without this mode, such as code under other saved-tensor hooks, gets torch's own operators.
 4. Custom autograd functions get ordinary tensors.
 
@@ -64,14 +65,15 @@ _NEED_THE_TENSOR = {
     *(*GRADIENT_HOOKS, *_SET_REQUIRES_GRAD, Tensor.backward, torch.autograd.grad),
     *(getattr(Tensor.data, name) for name in ("__get__", "__set__")),
 }
-"""They would get a view that nothing else uses. A write through ``.data`` is not even counted in its version."""
+"""The calls that need the real tensor. On a lazy tensor they would get a view that nothing else uses, and a write
+through ``.data`` is not even counted in its version."""
 _KNOWN_TYPES = LAZY_TYPES | {Tensor}
 _WORK_PER_MASK_ELEMENT = 50
-"""A mask is ours if it has one element for each so many of `cost.MIN_WORK`. Seeding takes longer than a small one."""
+"""The work that one mask element counts as. Below `cost.MIN_WORK`, our seeding takes longer than torch's dropout."""
 _NUM_CHECKPOINT_OPTIONS = 2
 """`CheckpointFunction` takes the block and ``preserve_rng_state`` before the block's inputs."""
 _POSITIONS_IN_ATTENTION = 2
-"""The dimension in which the fast attention takes them, behind the samples and the heads."""
+"""The dimension in which the fast attention takes the positions, after the samples and the heads."""
 _DROPOUT_P_POSITION = 4
 """Where ``dropout_p`` is among the arguments of ``scaled_dot_product_attention``."""
 _MULTIHEAD_ATTENTION = Refusal(
@@ -190,8 +192,8 @@ class Rewriting(TorchFunctionMode):
         """Surround a block that is checkpointed with ``use_reentrant=False``.
 
         Args:
-            start: enters torch's checkpointing, given the function that recomputes the block and its arguments.
-            function, args, kwargs: the block, and its arguments.
+            start: Enters torch's checkpointing, given the function that recomputes the block and its arguments.
+            function, args, kwargs: The block, and its arguments.
         """
         is_rewritten = torch.is_grad_enabled() and self._is_in_reach()
         if not is_rewritten:
@@ -214,7 +216,7 @@ class Rewriting(TorchFunctionMode):
             yield
 
     def apply(self, call: Callable[..., Any], function: type, args: Any, kwargs: Any) -> Any:
-        """Apply a custom function to ordinary tensors. That of ``use_reentrant=True`` runs its block under the mode."""
+        """Apply a custom function to ordinary tensors. A reentrant checkpoint runs its block under the mode."""
         descents = list(map(self.lineage.descent, args))
         if function is CheckpointFunction and self._is_in_reach():
             self._scope.flush()
@@ -244,7 +246,7 @@ class Rewriting(TorchFunctionMode):
         return self._plain(arguments), self.lineage.layout_of_rows
 
     def adopt(self, tensor: Tensor, layout: Layout) -> None:
-        """Take a tensor that was computed without this mode for the activations of some tokens."""
+        """Treat a tensor that was computed without this mode as the activations of the tokens in ``layout``."""
         with without_modes():
             self.lineage.mark(tensor, at_start(layout, tensor))
 
@@ -277,7 +279,7 @@ class Rewriting(TorchFunctionMode):
         return self._pass_on(func, args, kwargs, result)
 
     def _with_image_kernel(self, first: Handler | None, of_kernel: Handler, func: Any, args: Any, kwargs: Any) -> Any:
-        """Do the same for a kernel that takes no tokens, which therefore need not be computed for it."""
+        """Like `_with_kernel`, but an image kernel gets no call with tokens, so these can stay deferred."""
         if self._has_tokens(args, kwargs):
             return None if first is None else first(func, args, kwargs)
         return self._with_kernel(first, of_kernel, func, args, kwargs)
@@ -472,7 +474,7 @@ class Rewriting(TorchFunctionMode):
         return Mask.draw(rate)
 
     def _is_fast(self, values: Tensor) -> bool:
-        """Whether the dropout of this tensor is ours and not torch's."""
+        """Whether this tensor gets the fast dropout."""
         has_tokens = self.lineage.layout(values) is not None
         is_worthwhile = has_tokens or self.ledger.is_bounded or _WORK_PER_MASK_ELEMENT * values.numel() >= cost.MIN_WORK
         return DROPOUT in self.ledger.parts and values.is_cpu and not values.is_nested and is_worthwhile

@@ -1,12 +1,12 @@
-"""The operators of a forward that skips tokens.
+"""The function mode that skips tokens: it defers a forward's operators, and computes only the tokens that are read.
 
 1. A lookup in an embedding table gives its result a `Layout`, which operators pass on as `lineage` describes. Padded
    features have one from the start.
 2. A linear layer on a tensor with a row for each of those tokens returns a `Deferred` one. Operators that treat each
    token by itself keep it so; see `token_wise`.
-3. These wait, so that selecting tokens and cross-entropy compute only the tokens that they read. But waiting takes
-   twice the Python code. So a layer runs at once if the check has seen it need all tokens, and any other operator
-   does if its operands exist. Either way the values are the same.
+3. Deferred operators wait, so that selecting tokens and cross-entropy compute only the tokens that they read. But
+   waiting takes twice the Python code. So a layer runs at once if the check has seen it need all tokens, and any other
+   operator does if its operands exist. Either way the values are the same.
 4. Operators that split a token's features into heads, and attention itself, keep the rows packed; see `arranging`.
 5. Any other operator computes all but the padding, and runs on the unpacked tensor.
 
@@ -75,11 +75,10 @@ class Skipping(TokenWise):
     """Surrounds one forward that skips tokens.
 
     Args:
-        ledger: of the attempt.
-        padding: of the batch; None to pack and compute every token.
-        uses: records what it does with each padding.
-        is_on_gpu: whether the model is.
-        early: the ids of the weights whose layers are known to need all real tokens.
+        ledger: The attempt's ledger, which says which parts may be used and records failures.
+        padding: The batch's padding; None to pack and compute every token.
+        uses: Records what the forward does with each padding.
+        early: The ids of the weights whose layers are known to need all real tokens.
     """
 
     def __init__(
@@ -115,7 +114,7 @@ class Skipping(TokenWise):
         return MaskReader(self, self._padding, self._mirror, self._uses, skips_floats=skips_floats).reading(modules)
 
     def adopt_features(self) -> None:
-        """Take the batch's padded sequences of floats for the activations of tokens."""
+        """Treat the batch's padded sequences of floats as the activations of tokens."""
         for number, (features, real) in enumerate(self._padding.features if self._padding else (), 1):
             if features.dim() > 2:  # samples of audio pass a convolution first, and then come with a mask
                 self.adopt(features, Layout(real, 0, name=f"the batch's features {number}", is_of_batch=True))
@@ -171,7 +170,7 @@ class Skipping(TokenWise):
         return self._deferred(rows, inputs)
 
     def _postpone_fused_head(self, call: Callable[..., Any], args: Any) -> Any:
-        """Return lazy outputs for a call; None if it is no fused head."""
+        """Return lazy outputs for a call; None if it is not a fused head."""
         if not FusedCall.suits(args):
             return None
         with without_modes():

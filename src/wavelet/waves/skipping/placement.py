@@ -1,8 +1,8 @@
-"""Where a tensor has the samples and the positions of a batch, and where an operator leaves them.
+"""Tracks where a tensor has the samples and the positions of a batch, with a rule for how each operator moves them.
 
 1. A `TokenPlacement` counts in the row-major order of a tensor's entries, so no reshaping changes it.
-2. An operator keeps it only if a rule here says to which dimension of the result each of the two goes, and their sizes
-   stay the same. Equal sizes alone prove nothing: a flip keeps all of them.
+2. An operator keeps the placement only if a rule here says to which dimensions of the result the samples and the
+   positions go, and their sizes stay the same. Equal sizes alone prove nothing: a flip keeps all of them.
 3. Any other operator loses it, so a missing rule costs speed and never the gradient.
 
 For example, activations of shape (2, 5, 16) have the next sample 80 entries on, and the next position 16. After a view
@@ -26,7 +26,7 @@ from wavelet.waves.skipping.postponed import MAX_REMEMBERED
 
 Shape = tuple[int, ...]
 Dims = Sequence[int | None]
-"""For each dimension of an operand, the one of the result that has the same entries in the same order, if any has."""
+"""For each dimension of an operand, the result's dimension with the same entries in the same order, or None."""
 
 
 class TokenPlacement(NamedTuple):
@@ -40,9 +40,9 @@ class Operand(NamedTuple):
     """One tensor of a call.
 
     Args:
-        args, kwargs: of the call.
-        number: of the tensor among the positional arguments, where each item of a list counts.
-        num_dims, num_result_dims: of the tensor and of the result.
+        args, kwargs: The arguments of the call.
+        number: The tensor's index among the positional arguments, where each item of a list counts.
+        num_dims, num_result_dims: The number of dimensions of the tensor, and of the call's result.
     """
 
     args: Sequence[Any]
@@ -61,7 +61,7 @@ Rule = Callable[[Operand], Dims | None]
 
 @lru_cache(maxsize=MAX_REMEMBERED)
 def placement_in(grid: Shape, shape: Shape, position_dim: int = 1) -> TokenPlacement | None:
-    """Return that of a tensor which is known to have the samples first and the positions in ``position_dim``."""
+    """Return the placement of a tensor known to have the samples first and the positions in ``position_dim``."""
     if len(shape) <= position_dim or (shape[0], shape[position_dim]) != grid:
         return None
     return _of_strides(grid, math.prod(shape[1:]), math.prod(shape[position_dim + 1 :]))
@@ -69,7 +69,7 @@ def placement_in(grid: Shape, shape: Shape, position_dim: int = 1) -> TokenPlace
 
 @lru_cache(maxsize=MAX_REMEMBERED)
 def placement_of_rows(grid: Shape, num_features: int) -> TokenPlacement:
-    """Return that of a tensor with a row of features for each token."""
+    """Return the placement of a tensor with a row of features for each token."""
     return _of_strides(grid, grid[1] * num_features, num_features)
 
 
@@ -118,7 +118,7 @@ def _moved(
 
 
 def _stride_after(length: int, stride: int, shape: Shape, dims: Dims, result_shape: Shape) -> int | None:
-    """Follow the samples or the positions. Their dimension may hold more, as when it is merged with the heads."""
+    """Return the result's stride of the samples or the positions, whose dimension may be merged, as with the heads."""
     for dim, size in enumerate(shape):
         within_dim, remainder = divmod(stride, math.prod(shape[dim + 1 :]))
         if remainder or size % (within_dim * length):
@@ -183,7 +183,7 @@ def _reordered(position: int, name: str, default: int | None, operand: Operand) 
 
 
 def _flipped(operand: Operand) -> Dims | None:
-    """The method also takes its dimensions one by one."""
+    """``Tensor.flip`` also takes its dimensions one by one."""
     if len(operand.args) > 2:
         operand = operand._replace(args=(operand.args[0], operand.args[1:]))
     return _reordered(1, "dims", None, operand)
@@ -206,13 +206,13 @@ def _einsum(operand: Operand) -> Dims | None:
     if not isinstance(equation, str) or "->" not in equation:
         return None
     inputs, output = equation.replace(" ", "").split("->")
-    of_result = _labels(output, operand.num_result_dims)
+    result_labels = _labels(output, operand.num_result_dims)
     labels = _labels(inputs.split(",")[operand.number - 1], operand.num_dims)
-    return [of_result.index(label) if label in of_result else None for label in labels]
+    return [result_labels.index(label) if label in result_labels else None for label in labels]
 
 
 def _labels(term: str, num_dims: int) -> list[str | int]:
-    """Those of an ellipsis are numbered from its end, since they are broadcast."""
+    """Label each dimension of an einsum term. An ellipsis is numbered from its end, since it is broadcast."""
     before, _, after = term.partition("...")
     return [*before, *range(len(before) + len(after) - num_dims, 0), *after]
 
@@ -325,7 +325,7 @@ _ALONG_FEATURES = {
     *(F.linear, GROUPED_PRODUCT, F.scaled_dot_product_attention, F.multi_head_attention_forward),
     *operators_named("lstm", "gru", "rnn_tanh", "rnn_relu"),
 }
-"""Attention's output has the positions of its queries, and nothing of those of its keys."""
+"""Attention's output has the positions of its queries, and nothing of its keys' positions."""
 _RULES: dict[Any, Rule] = {
     **dict.fromkeys(_ELEMENTWISE, _broadcast),
     **dict.fromkeys((*_IN_PLACE, *map(_property, ("data", "real", "imag"))), _first_in_place),

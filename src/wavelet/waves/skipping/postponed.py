@@ -1,9 +1,10 @@
-"""A call of an operator that runs later than it was made, and on other rows than it was given.
+"""Records an operator call, so that it can run later and on other rows than it was given.
 
 1. `CallContext` keeps the grad mode, inference mode and autocast of the call, and notices if a tensor that it reads has
    changed since.
-2. `Postponed` keeps its arguments, with gaps for the operands that have a row for each token.
-3. `result_type` tells what it will return. That follows from the types of its arguments, so it is found only once.
+2. `Postponed` keeps the call's arguments, with gaps for the operands that have a row for each token.
+3. `result_type` tells what the call will return. That follows from the types of its arguments, so it is found only
+   once.
 
 For example, ``F.linear(hidden, weight)`` becomes ``F.linear(_, weight)``. With rows of 16 features and a weight of
 shape (32, 16), its result has the shape (0, 32) for no rows, in this and in every other layer of that size.
@@ -29,7 +30,7 @@ MAX_REMEMBERED = 4096
 _META = torch.device("meta")
 
 Autocast = tuple[torch.dtype, bool] | None
-"""Its dtype and whether it caches its casts; None if it is off."""
+"""Autocast's dtype and whether it caches its casts; None if it is off."""
 
 
 def _current_modes(device: str) -> tuple[bool, bool, Autocast]:
@@ -50,10 +51,10 @@ class CallContext:
     """The modes under which an operator was called, and the tensors that it has yet to read.
 
     Args:
-        ledger: of the attempt.
-        reads: those tensors.
-        device: the type of the device.
-        part: of the fast path, which fails if one of them changes.
+        ledger: The attempt's ledger, which records failures.
+        reads: The tensors that the operator has yet to read.
+        device: The device type whose autocast state is kept.
+        part: The part of the fast path that fails if a tensor in ``reads`` changes.
     """
 
     def __init__(self, ledger: Ledger, reads: Sequence[Tensor], device: str = "cpu", part: Feature = TOKENS) -> None:
@@ -109,7 +110,7 @@ class CallContext:
 
 
 class TensorType(NamedTuple):
-    """A tensor without its values. That of a packed matrix has no rows."""
+    """The shape, dtype and device of a tensor. A packed matrix is described with zero rows."""
 
     shape: tuple[int, ...]
     dtype: torch.dtype
@@ -121,17 +122,17 @@ class TensorType(NamedTuple):
         return cls((0, *tuple(rows.shape)[1:]), rows.dtype, rows.device)
 
     def stand_in(self) -> Tensor:
-        """Return such a tensor, which takes no memory."""
+        """Return a tensor of this type, which takes no memory."""
         return torch.empty((), dtype=self.dtype, device=self.device).expand(self.shape)
 
 
 class Postponed:
     """The call ``func(*args, **kwargs)``, whose arguments at the indexes ``gaps`` are filled in later.
 
-    It does not hold those, or they would stay alive and the next flush would compute them.
+    It does not hold the arguments in the gaps, or they would stay alive and the next flush would compute them.
 
     Attributes:
-        reads: the tensors among its other arguments.
+        reads: The tensors among the other arguments.
     """
 
     def __init__(self, func: Any, args: Sequence[Any], kwargs: dict[str, Any], gaps: Sequence[int]) -> None:
@@ -185,13 +186,16 @@ def shape_after(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> tuple
 def _result_type(func: Any, autocast: Autocast, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
     try:
         return _call_on_stand_ins(func, autocast, *args, **kwargs)
-    except TypeError:  # an argument such as a list cannot be remembered
+    except TypeError:  # an argument such as a list cannot be a cache key
         return _call_on_stand_ins.__wrapped__(func, autocast, *args, **kwargs)
 
 
 @lru_cache(maxsize=MAX_REMEMBERED, typed=True)
 def _call_on_stand_ins(func: Any, _autocast: Autocast, /, *args: Any, **kwargs: Any) -> Any:
-    """No mode and no saved-tensor hook sees this call, since a recomputation that finds it remembered would lack it."""
+    """Return the type of a call's result, by running it on dummy tensors.
+
+    No mode and no saved-tensor hook sees this call, since a recomputation would find it cached and not repeat it.
+    """
 
     def stand_in(arg: Any) -> Any:
         return arg.stand_in() if type(arg) is TensorType else arg

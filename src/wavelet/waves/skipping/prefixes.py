@@ -1,4 +1,4 @@
-"""Whether an operator treats the tokens of a shared prefix alike in every sample.
+"""Decides whether an operator treats the tokens of a shared prefix alike in every sample.
 
 Equal activations are not enough to compute a prefix once. A stop-gradient for some samples, or a term for each sample
 that is zero for now, leaves the values equal and the gradients not. So a result shares its prefixes only if:

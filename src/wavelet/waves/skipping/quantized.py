@@ -1,4 +1,4 @@
-"""Linear layers with quantized weights, whose products run in code that skipping cannot see into.
+"""Skips padding in linear layers with quantized weights, whose products run in code that Wavelet cannot see into.
 
 1. Such a call is ``F.linear`` with a weight of a tensor subclass, as in torchao. Or it is a custom function or operator
    that takes activations and then a matrix of packed integers, as in bitsandbytes.
@@ -22,7 +22,10 @@ from wavelet.waves.skipping.rows import ComputedRows, TokenRows
 
 
 def on_real_tokens(ledger: Ledger, layer: Callable[[Tensor], Any], rows: TokenRows, num_dims: int) -> TokenRows:
-    """Run a layer whose input has ``num_dims`` dimensions in the plain loop. Raises `Refused` if it is none."""
+    """Run a layer on the packed rows, given that its input has ``num_dims`` dimensions in the plain loop.
+
+    Raises `Refused` if it does not return a row for each token.
+    """
     ledger.used.add(QUANTIZED)
     with without_modes():
         packed = rows.get(None)

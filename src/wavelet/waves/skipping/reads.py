@@ -1,4 +1,4 @@
-"""Telling from an operator's arguments, without any gradient, whether a real token or the loss reads skipped padding.
+"""Detects from an operator's arguments, without any gradient, whether a real token or the loss reads skipped padding.
 
 A frozen encoder has no gradient that would show it.
 
@@ -89,7 +89,7 @@ class PaddingReads:
             self.verify_selected(layout, self.indexed_positions(values, index, layout))
 
     def verify_gather(self, func: Any, args: Any, kwargs: dict[str, Any]) -> None:
-        """Verify ``gather`` and its like in the same way. As a handler, this leaves the call to torch."""
+        """Verify that ``gather`` and its like select no skipped token. As a handler, this leaves the call to torch."""
         layout = self._skipping_layout(args[0])
         if layout is not None and self._is_known_to_host((*args[1:], *kwargs.values())):
             self.verify_selected(layout, self._gathered_positions(func.__name__, args, kwargs, layout))
@@ -106,7 +106,7 @@ class PaddingReads:
             self._fail(layout)
 
     def finish(self) -> None:
-        """End the forward. A scan, as in an RNN or a CRF, takes each column in turn, and so may take the padding."""
+        """Verify the selected columns. A scan, as in an RNN or a CRF, takes each in turn, and may take the padding."""
         while self._columns:
             layout, columns = self._columns.popitem()
             is_scan = len(columns) >= layout.grid[1] - 1  # one that predicts the next token leaves out the last
@@ -115,10 +115,10 @@ class PaddingReads:
 
     def indexed_positions(self, values: Tensor, index: tuple[Any, ...], layout: Layout) -> Tensor | None:
         """Return the flat positions of the tokens that an index selects; None unless it selects single, whole ones."""
-        of_tokens = index_of_tokens(index, list(map(is_full_slice, index)), values.dim())
-        if of_tokens is None:
+        token_index = index_of_tokens(index, list(map(is_full_slice, index)), values.dim())
+        if token_index is None:
             return None
-        on_host = tuple(self._mirror.values(item) if isinstance(item, Tensor) else item for item in of_tokens)
+        on_host = tuple(self._mirror.values(item) if isinstance(item, Tensor) else item for item in token_index)
         positions = torch.arange(layout.size, device="cpu").view(values.shape[:-1])[on_host]
         return positions if positions.dim() <= 1 else None  # otherwise a range of tokens in each sample
 
@@ -145,7 +145,7 @@ class PaddingReads:
         return positions.take_along_dim(index[..., 0], 1)
 
     def _repeats_last(self, mask: Tensor | None, use: tuple[Any, ...]) -> bool:
-        """Whether attention was last verified with the same mask in the same way. If not, it is from now on."""
+        """Whether attention was last verified with the same mask in the same way. If not, remember this use."""
         use = (*use, None if mask is None else version_of(mask))
         last_mask = None if self._last_mask is None else self._last_mask()
         if use == self._last_use and mask is last_mask:
@@ -179,9 +179,9 @@ def _attends_to_padding(mask: Tensor | None, queries: Tensor, keys: Tensor, *, i
     """Return whether attention lets a real query see a skipped key, as a tensor so that nothing waits for a GPU.
 
     Args:
-        mask: as ``scaled_dot_product_attention`` gets it, with the samples first if it has more than two dimensions.
-        queries, keys: which tokens are real, with the shape (samples, tokens).
-        is_causal: whether a query sees only the keys up to its own position.
+        mask: The call's ``attn_mask``, with the samples first if it has more than two dimensions.
+        queries, keys: Which tokens are real, with the shape (samples, tokens).
+        is_causal: Whether a query sees only the keys up to its own position.
     """
     at_risk = ~keys
     if is_causal:  # no real query sees the keys behind the last one
@@ -201,9 +201,10 @@ def _attends_to_padding(mask: Tensor | None, queries: Tensor, keys: Tensor, *, i
 
 
 class Rankings:
-    """Notes a failure for each operator that ranks or counts across tokens. ``layout_of`` returns an activation's.
+    """Notes a failure for each operator that ranks or counts across tokens.
 
-    With these a router with a capacity lets the padding take places from real tokens, which no gradient shows.
+    With such operators, a router with a capacity lets the padding take places from real tokens, which no gradient
+    shows. ``layout_of`` returns the layout of an activation.
 
     For example, of scores with the shape (tokens, experts), ``scores.topk(2, dim=1)`` is harmless, and ``dim=0`` is
     not.

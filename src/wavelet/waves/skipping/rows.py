@@ -39,12 +39,12 @@ class TokenRows:
     """A matrix with a row for each token.
 
     Attributes:
-        ledger: of the attempt.
-        layout: says which tokens have a row.
-        row_type, requires_grad: of the matrix.
-        operands: those of the operator that has yet to compute it. There are none if it only has to be gathered.
-        depth: the length of the longest chain of operators that must run for that.
-        values: the matrix, if it has existed from the start.
+        ledger: The attempt's ledger, which records work and failures.
+        layout: Says which tokens have a row.
+        row_type: The matrix's width, dtype and device.
+        operands: The operands of the operator that has yet to compute the matrix; empty if it only has to be gathered.
+        depth: The length of the longest chain of operators that must run to compute the matrix.
+        values: The matrix, if it has existed from the start.
     """
 
     ledger: Ledger
@@ -64,9 +64,9 @@ class TokenRows:
         """Return a context in which what is made from the rows gets their gradient, whoever asks for it first."""
 
     def unpacked(self) -> Tensor:
-        """Return a row for each position. Skipped ones repeat a real token, since zeros would hide ``x ** 2``.
+        """Return the dense tensor, in which each skipped position repeats a real token.
 
-        That is, a loss that squares the padding would give zeros no gradient, and nothing would show that it reads it.
+        Zeros would hide a read: a loss that squares the padding gives zeros no gradient.
         """
         values = self.get(None)
         layout = self.layout
@@ -97,7 +97,7 @@ class TokenRows:
 
 
 class ComputedRows(TokenRows):
-    """The matrix ``values``. Its layout must not be full, or unpacking would let the forward write to it."""
+    """Rows that exist already. Their layout must not be full, or unpacking would let the forward write to it."""
 
     def __init__(self, ledger: Ledger, layout: Layout, values: Tensor) -> None:
         self.ledger = ledger
@@ -107,12 +107,12 @@ class ComputedRows(TokenRows):
 
     @property
     def row_type(self) -> TensorType:  # type: ignore[override]
-        """Most rows are never asked for it."""
+        """The type of the matrix. It is made on demand, since it is rarely needed."""
         return TensorType.of_rows(self.values)
 
     @classmethod
     def of_layer(cls, ledger: Ledger, layout: Layout, values: Tensor, work: int) -> ComputedRows:
-        """Take the result of a layer with ``work`` multiplications for each row, and count those."""
+        """Take the result of a layer with ``work`` multiplications for each row, and count the multiplications."""
         ledger.count_layer(work * layout.size, work * layout.num_skipped)
         ledger.count_computed(work * values.shape[0], work * layout.num_shared)
         return cls(ledger, layout, values)
@@ -131,11 +131,11 @@ class PendingRows(TokenRows):
     """The result of an operator that has not run yet.
 
     Args:
-        ledger, layout, operands, row_type, requires_grad: as above.
-        compute: takes the wanted rows of the packed matrix, or None for all, and then those rows of each operand.
-        context: of the operator's call, with the tensors that ``compute`` uses.
-        weight: if the operator is a linear layer, whose multiplications are then counted.
-        is_frozen: whether that has a row for each output, and nothing in the layer is trained.
+        ledger, layout, operands, row_type: See the attributes of `TokenRows`.
+        compute: Runs the operator, given the indexes of the wanted rows (None for all) and those rows of each operand.
+        context: The modes of the operator's call, and the tensors that ``compute`` reads.
+        weight: The weight, if the operator is a linear layer, whose multiplications are then counted.
+        is_frozen: Whether the weight has a row for each output, and nothing in the layer is trained.
     """
 
     def __init__(

@@ -1,7 +1,8 @@
-"""Finding out for each kind of batch whether skipping is possible and what it saves. Only an audit shows it right.
+"""Checks for each kind of batch whether skipping is possible and what it saves. Only an audit shows it correct.
 
 1. A few short samples run one forward as they are written. That gives the cost of the model, and shows side effects.
-2. They run another with skipping, whose ledger tells which parts have had work to do, and how much they save.
+2. The samples run a second forward with skipping, whose ledger tells which parts have had work to do, and how much they
+   save.
 3. If that fails and has used a fast kernel or a guess, such as shared prefixes, it is repeated without those.
 
 For example, of a batch of shape (32, 60) the check takes four texts with 14, 8, 17 and 11 tokens, padded to 19. The
@@ -46,7 +47,7 @@ _OUT_OF_ORDER = "no linear layer gets the padded tokens in their order and with 
 _MAX_REPEATED = 0.03
 """The share of the linear layers' work which selecting tokens may waste, where all of them are needed later."""
 _WITH_DROPOUT = 0.93
-"""The time that is left when dropout is ours, and draws no masks for the padding."""
+"""The share of the time that remains with the fast dropout, which draws no masks for the padding."""
 _ALWAYS_ADDED = {
     f"{name}Backward0" for name in ("IndexSelect", "Index", "Split", "Softmax", "SafeSoftmax", "Permute", "Transpose")
 }
@@ -58,13 +59,13 @@ _QUANTILES = 0.25, 0.0, 0.4, 0.1
 
 
 class SkipRequest(NamedTuple):
-    """A batch that would skip.
+    """A batch that is a candidate for skipping.
 
     Args:
-        batch, rows: the batch, and its samples or why they cannot be told apart.
-        gain: predicts what the batch saves.
-        path: with the parts that the options allow.
-        batch_number: at which a check would pass.
+        batch, rows: The batch, and its samples or the reason why they cannot be told apart.
+        gain: Predicts what the batch saves.
+        path: The fast path, with the parts that the options allow.
+        batch_number: The number of the batch, which is recorded if a check passes.
     """
 
     batch: Any
@@ -290,7 +291,7 @@ def _checked_samples(request: SkipRequest) -> list[Any]:
     sides = request.path.sides_of(request.batch)
     order = shortest_first(rows, sides)
     sharing = request.sharing_rows()
-    if not (rows.is_aligned and all(row < rows.size for row in sharing)):  # they are no samples
+    if not (rows.is_aligned and all(row < rows.size for row in sharing)):  # these rows are not samples
         sharing = []
     chosen = list(dict.fromkeys([*sharing, *at_quantiles(with_labels(rows, order), _QUANTILES), *order]))[
         : len(_QUANTILES)

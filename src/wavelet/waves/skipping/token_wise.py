@@ -1,7 +1,7 @@
 """The operators that treat each token by itself, and so run on the packed rows of a `Deferred` tensor.
 
-Each runs at once if its operands exist, and otherwise waits with them. A handler returns None if it cannot be sure that
-its call is such an operator.
+Each runs at once if its operands are computed, and is otherwise deferred too. A handler returns None if it cannot be
+sure that its call is such an operator.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ _RESHAPES = operators_named("view", "reshape", "flatten")
 
 
 class TokenWise(Rewriting):
-    """Keeps deferred tensors packed. Its subclass `Skipping` makes them, and reads from them."""
+    """Keeps deferred tensors packed. The subclass `Skipping` creates and consumes such tensors."""
 
     def __init__(self, ledger: Ledger) -> None:
         super().__init__(ledger)
@@ -89,7 +89,7 @@ class TokenWise(Rewriting):
         return version_of(tensor), tensor.requires_grad, torch.is_grad_enabled(), layout
 
     def _deferred(self, rows: TokenRows, like: Tensor) -> Deferred:
-        """Return a tensor for some rows, whose tokens are arranged as those of ``like``."""
+        """Return a deferred tensor for some rows, with the shape of ``like`` in all but the last dimension."""
         tokens = like.tokens if type(like) is Deferred else tuple(like.shape)[:-1]
         return Deferred.of(Storage(rows, self._scope), rows, tokens)
 
@@ -161,7 +161,7 @@ class TokenWise(Rewriting):
         return self._on_rows(func, args, kwargs, token_args, layout)
 
     def _has_rows_like(self, activation: Tensor, deferred: Deferred) -> bool:
-        """Whether a tensor that is not deferred can be packed in the layout of one that is."""
+        """Whether a tensor that is not deferred can be packed in the layout of ``deferred``."""
         # An operand that is broadcast, or sparse, has no row for each token to pack.
         if activation.shape[:-1] != deferred.tokens or activation.layout != torch.strided:
             return False

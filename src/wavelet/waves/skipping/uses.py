@@ -1,7 +1,7 @@
-"""Naming each use that a forward makes of padding, so that a batch with a new one is audited before it counts.
+"""Names each use that a forward makes of padding, so that a batch with a new use is audited before it counts.
 
-A layer that sends no gradient to the padding cannot show that it has skipped by the wrong one. So which layer skips by
-which padding, at which of its calls, belongs to the program that an audit has seen.
+A layer that sends no gradient to the padding cannot show that it has skipped by the wrong padding. So which layer skips
+by which padding, at which of its calls, belongs to the program that an audit has seen.
 
 For example, a loss embeds its queries and then its documents, and only the documents are padded. It then has the use
 "call 2 of 'layers.*.out.weight' skipping the padding of call 2 of 'words.weight'", and none for the first calls.
@@ -28,14 +28,14 @@ _NUMBER_IN_PATH = re.compile(r"\.\d+(?=\.|$)")
 
 
 class PaddingUses:
-    """The uses of one forward.
+    """Records how one forward uses each padding.
 
     Args:
-        weight_names: of the model's parameters, by their ids.
-        read: the names of the paddings that the loss is known to read.
+        weight_names: The names of the model's parameters, by id.
+        read: The names of the paddings that the loss is known to read.
 
     Attributes:
-        by_padding: the names of the uses, by the name of the layout whose padding they concern.
+        by_padding: The names of the uses, by the name of the layout whose padding they concern.
     """
 
     def __init__(self, weight_names: Mapping[int, str], read: Container[str]) -> None:
@@ -69,7 +69,7 @@ class PaddingUses:
         return f"masked input {self._num_inputs}"
 
     def allowed(self, layout: Layout) -> Layout:
-        """Return a new layout, or the same tokens without padding if the loss reads that."""
+        """Return the layout itself, or a copy that skips nothing if the loss is known to read its padding."""
         return layout.without_padding() if layout.name in self._read else layout
 
     def note_layer(self, call: str, layout: Layout) -> None:
@@ -83,7 +83,7 @@ class PaddingUses:
             self._note_padded([layout.real.view(layout.grid)[ranges]], layout)
 
     def note_parts(self, func: Any, args: Any, kwargs: dict[str, Any], layout: Layout) -> None:
-        """Do the same for ``narrow``, ``split`` and their like, if they cut the samples or the positions."""
+        """Note the padded parts that ``narrow``, ``split`` and their like cut from the samples or the positions."""
         values, *options = args
         dim_position = 0 if func.__name__ == "narrow" else 1
         dim = options[dim_position] if len(options) > dim_position else kwargs.get("dim", 0)
@@ -98,7 +98,7 @@ class PaddingUses:
         self._note(layout, f"the union of {layout.name}")
 
     def _note_padded(self, parts: Sequence[Tensor], layout: Layout) -> None:
-        """Later parts count as one, since their number may grow with the width."""
+        """Note the parts with padding. All but the first count as one, since their number may grow with the width."""
         for number, real in enumerate(parts):
             if not real.all():
                 which = "a later" if number else "the first"
@@ -109,7 +109,7 @@ class PaddingUses:
 
 
 def _is_range(item: Any) -> bool:
-    """Whether it is a slice of numbers. Reading a bound that is on a GPU would make the host wait."""
+    """Whether an index is a slice of numbers. Reading a bound that is on a GPU would make the host wait."""
     if type(item) is not slice:
         return False
     return not any(isinstance(bound, Tensor) and not bound.is_cpu for bound in (item.start, item.stop, item.step))

@@ -19,11 +19,11 @@ GUESSES = frozenset({PREFIXES, FUSED_HEADS, QUANTIZED})
 _MAX_FAILURES = 3
 """After so many failed batches in a row, skipping waits for its regular check, since each failure wastes an attempt."""
 _LARGER_THAN_IDLE = 2
-"""How many times as large as a batch in which nothing was rewritten a batch must be for another try at once."""
+"""A batch this many times as large as the last idle batch, in which nothing was rewritten, gets the kernels at once."""
 _BATCHES_BEFORE_RETRY = 64
 """After so many batches a kernel that has failed tries again. A vain try costs a step, so this loses less than 2%."""
 _SEEN_IN_EACH_FORWARD = frozenset({Code.HOOK, Code.OWN_BACKWARD, Code.WRITES_IN_PLACE, Code.BATCH_STATISTICS})
-"""If such a cause is still there, the next try finds it again. Hidden code may be noticed only by an audit."""
+"""The causes that a retry finds again if they are still there. Hidden code may be noticed only by an audit."""
 
 _PARTS = Conversion(lambda parts: sorted(part.value for part in parts), lambda names: set(map(Feature, names)))
 _BY_PART = Conversion(
@@ -38,29 +38,29 @@ class SkipVerdict(StoredRecord):
     """Whether batches of one kind skip tokens, and with which further parts.
 
     Args:
-        checks: the timing of the check for skipping.
-        refusal: why they skip nothing, if the last check or batch has failed.
-        num_failures: how many batches in a row have.
-        refused: the parts that have failed. Only `end_refusals` lets any be tried again.
-        confirmed: the `GUESSES` that a check has seen at work, and likewise the packed attention and the chunked loss.
-        operators: the kinds of autograd node that the checked loss had, with and without skipping.
-        added: those among them that skipping has added.
-        early: the names of the weights whose layers have computed all real tokens in the check, and so need not wait.
-        kept_in: the attributes of modules in which an audit has found the plain loop's values after the forward.
-        read_paddings: the names of the paddings that are computed, since the loss reads them but not all others.
-        casts_weights: whether a check has seen the forward make 16-bit copies of weights.
-        is_compared: whether skipping has matched the plain loop since the last check.
-        idle: the elements of the last batch in which no operator was large enough to rewrite.
-        declined: why each kernel has left the calls of that batch to torch.
-        busy: the fewest elements of a batch that has skipped nothing and has used a kernel; 0 before any.
-        tried_at: the number of the last batch that was given the kernels without skipping.
-        retry_at: the number of the batch at which `end_refusals` will; 0 while there is none to end.
-        num_retries: how often it has.
-        per_token: the time of a real token relative to that without skipping; 0 until a check has estimated it.
-        workload: of a forward, on a GPU.
-        forward: the cost of a forward without skipping, once a check has counted it.
-        products_per_token: the share of a real token's products that skipping computes.
-        ignores_padding: whether the last check had a padded batch, and no layer has skipped that padding.
+        checks: The schedule of the check for skipping.
+        refusal: The reason why the batches skip nothing, if the last check or batch has failed.
+        num_failures: The number of consecutive batches that have failed.
+        refused: The parts that have failed. Only `end_refusals` lets any be tried again.
+        confirmed: The `GUESSES` that a check has seen at work, and likewise the packed attention and the chunked loss.
+        operators: The kinds of autograd node that the checked loss had, with and without skipping.
+        added: The kinds of autograd node that skipping has added.
+        early: The names of the weights whose layers computed all real tokens in the check, and so are not deferred.
+        kept_in: The module attributes in which an audit has found the plain loop's values after the forward.
+        read_paddings: The names of the paddings that the loss reads. They are computed, while the others are skipped.
+        casts_weights: Whether a check has seen the forward make 16-bit copies of weights.
+        is_compared: Whether skipping has matched the plain loop since the last check.
+        idle: The number of elements in the last batch in which no operator was large enough to rewrite.
+        declined: The reason why each kernel has left the calls of the last idle batch to torch.
+        busy: The fewest elements of a batch that has skipped nothing and has used a kernel; 0 before any.
+        tried_at: The number of the last batch that was given the kernels without skipping.
+        retry_at: The number of the batch at which failed kernels are tried again; 0 if no retry is planned.
+        num_retries: How often failed kernels have been tried again.
+        per_token: The time of a real token relative to its time without skipping; 0 until a check has estimated it.
+        workload: The counts of a forward for the GPU's cost model; None on a CPU.
+        forward: The cost of a forward without skipping, once a check has counted it.
+        products_per_token: The share of a real token's products that skipping computes.
+        ignores_padding: Whether the last check had a padded batch, and no layer has skipped that padding.
         needs_shadows: Whether an evaluation has made up values for its padding. No evaluation's verdict is stored.
     """
 
@@ -145,12 +145,12 @@ class SkipVerdict(StoredRecord):
         self.operators |= operators | added
 
     def note_products(self, per_token: float, *, ignores_padding: bool) -> None:
-        """Keep what the linear layers of that forward have saved."""
+        """Keep what the linear layers of the forward with skipping have saved."""
         self.products_per_token = per_token
         self.ignores_padding = ignores_padding
 
     def note_early(self, names: set[str]) -> None:
-        """Keep which weights that forward has needed for all real tokens."""
+        """Keep which weights the forward with skipping has needed for all real tokens."""
         self.early = names
 
     def note_read_paddings(self, names: set[str]) -> None:
@@ -195,7 +195,7 @@ class SkipVerdict(StoredRecord):
             self.checks.postpone()
 
     def note_made_up_values(self) -> None:
-        """Have `Shadows` follow such values in all later evaluations."""
+        """Have `Shadows` follow the made-up values at the padding in all later evaluations."""
         self.needs_shadows = True
 
     def note_refused_evaluation(self, refusal: Refusal) -> None:
@@ -208,7 +208,7 @@ class SkipVerdict(StoredRecord):
         self.tried_at = batch_number
 
     def note_kernels(self, elements: int, ledger: Ledger) -> None:
-        """Remember whether such a batch has used any kernel. Its size is given as 0 if some part awaits an audit."""
+        """Remember whether a batch without skipping used any kernel. ``elements`` is 0 if a part awaits an audit."""
         if not ledger.used:
             self.idle = elements
             self.declined = {part: reason.of(part) for part, reason in ledger.declined.items()}
@@ -216,12 +216,16 @@ class SkipVerdict(StoredRecord):
             self.busy = min(self.busy or elements, elements)
 
     def state_dict(self) -> dict[str, Any]:
-        """The format has the norm and the loss of a comparison, or zeros before one, and a list for no workload."""
+        """Return plain values.
+
+        The stored format has the norm and the loss of a comparison, which are zero before the first, and an empty list
+        for no workload.
+        """
         return {**super().state_dict(), "loss": 0.0, "workload": list(self.workload or ())}
 
     @classmethod
     def from_state(cls, state: Mapping[str, Any]) -> SkipVerdict:
-        """Restore it, but look for compiled functions again, since the resumed program may no longer have them."""
+        """Restore a verdict, but look for compiled functions again, which the resumed program may no longer have."""
         verdict = super().from_state(state)
         lasting = {part: refusal for part, refusal in verdict.refused.items() if refusal.code is not Code.COMPILED}
         if lasting == verdict.refused:

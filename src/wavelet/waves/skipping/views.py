@@ -1,6 +1,6 @@
-"""What a view of a tensor with tokens does to its packed rows. That follows from shapes, and so is found only once.
+"""Translates a view of a padded tensor into a view of its packed rows. That depends only on shapes, and is cached.
 
-There is no answer unless it is sure that the view leaves every token's features with that token.
+There is no translation unless it is sure that the view leaves every token's features with that token.
 
 For example, on keys of shape (2, 4, 5, 8) with the positions in dimension 2, ``keys[..., :4]`` becomes
 ``rows[:, :, :4]``. ``keys[:, :, 1:]`` leaves out positions, and has no translation.
@@ -20,7 +20,7 @@ from wavelet.waves.skipping.postponed import MAX_REMEMBERED, Postponed, TensorTy
 
 
 class TokenForm(NamedTuple):
-    """A tensor with the samples in its first dimension, and the type of its packed rows."""
+    """The shape of a tensor with the samples first, the dimension of its positions, and the type of its packed rows."""
 
     shape: tuple[int, ...]
     position_dim: int
@@ -28,7 +28,7 @@ class TokenForm(NamedTuple):
 
     @classmethod
     def of(cls, grid: Sequence[int], position_dim: int, row_type: TensorType) -> TokenForm:
-        """Make one, given the numbers of samples and of positions."""
+        """Make a form, given the numbers of samples and of positions."""
         num_samples, num_positions = grid
         _, *features = row_type.shape
         features.insert(position_dim - 1, num_positions)
@@ -41,15 +41,15 @@ class TokenForm(NamedTuple):
 
     @property
     def dtype(self) -> Any:
-        """With this and its shape it can stand for the tensor in `shape_after`."""
+        """The tensor's dtype. With a dtype and a shape, a form can stand for the tensor in `shape_after`."""
         return self.row_type.dtype
 
     def has_dim(self, dim: Any) -> bool:
-        """Whether a value names one of its dimensions."""
+        """Whether a value names one of the tensor's dimensions."""
         return type(dim) is int and -len(self.shape) <= dim < len(self.shape)
 
     def packed_dim(self, dim: Any) -> int | None:
-        """Return the dimension of the packed rows that stands for one of the tensor; None for those of the tokens."""
+        """Map a dimension of the tensor to a dimension of its packed rows; None for the samples and the positions."""
         if not self.has_dim(dim):
             return None
         index: int = dim % len(self.shape)
@@ -76,7 +76,7 @@ def translate_view(func: Any, form: TokenForm, options: Sequence[Any], named: di
         options = [_Slice(item.start, item.stop, item.step) if type(item) is slice else item for item in _items(index)]
     try:
         return _translate(func, form, *options, **named)
-    except TypeError:  # an argument such as a list cannot be remembered
+    except TypeError:  # an argument such as a list cannot be a cache key
         return _translate.__wrapped__(func, form, *options, **named)
 
 
@@ -86,7 +86,7 @@ def features_of(shape: Sequence[int], position_dim: int) -> tuple[int, ...]:
 
 
 class _Slice(NamedTuple):
-    """Before Python 3.12 a slice cannot be remembered."""
+    """A slice that can be a cache key. Python's own is not hashable before 3.12."""
 
     start: Any
     stop: Any
@@ -98,10 +98,10 @@ def _translate(func: Any, form: TokenForm, /, *options: Any, **named: Any) -> Vi
     translation = VIEWS[func](form, func, options, named)
     if translation is None:
         return None
-    position_dim, of_rows, arguments = translation
-    if of_rows is None:
+    position_dim, row_function, arguments = translation
+    if row_function is None:
         return View(None, TokenForm.of(form.grid, position_dim, form.row_type))
-    on_rows = Postponed(of_rows, (None, *arguments), {}, (0,))
+    on_rows = Postponed(row_function, (None, *arguments), {}, (0,))
     found = on_rows.result_type([form.row_type], None)
     if type(found) is TensorType:
         return View(on_rows, TokenForm.of(form.grid, position_dim, found))
@@ -150,10 +150,10 @@ def _reorder(form: TokenForm, order: list[int]) -> _Translation | None:
     if order[0] != 0:
         return None
     position_dim = order.index(form.position_dim)
-    of_features = features_of(order, position_dim)
-    if list(of_features) == sorted(of_features):
+    feature_order = features_of(order, position_dim)
+    if list(feature_order) == sorted(feature_order):
         return position_dim, None, ()
-    return position_dim, Tensor.permute, (0, *map(form.packed_dim, of_features))
+    return position_dim, Tensor.permute, (0, *map(form.packed_dim, feature_order))
 
 
 def _index(form: TokenForm, _func: Any, given: Any, _named: Any) -> _Translation | None:
@@ -221,4 +221,4 @@ VIEWS: dict[Any, Callable[[TokenForm, Any, Any, Any], _Translation | None]] = {
 }
 """The operators that only move or repeat values, so that autocast does not concern them."""
 SPLITS_FEATURES = frozenset(func for func, handler in VIEWS.items() if handler in (_reshape, _along_one_dim, _index))
-"""Those with which the way to attention begins."""
+"""The views that turn a `Deferred` tensor into an `Arranged` one, as when features are split into heads."""
