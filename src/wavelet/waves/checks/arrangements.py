@@ -60,7 +60,7 @@ class Arrangements:
 
     Attributes:
         kinds: The kinds of operator that were called, as named in `KIND_OF_FUNCTION`.
-        reorderings: For each kind, the sizes of the float dimensions that were reordered, or of the permutations drawn.
+        reorderings: For each kind, the sizes along which floats were reordered or a permutation was drawn.
         windows: The dimensions of convolutions, poolings and explicit padding, in the order of their calls.
         pairings: The sizes of the comparisons of a column with an equally long row.
         queues: The number of rows of each integer matrix that got a ``cumsum`` along its first dimension.

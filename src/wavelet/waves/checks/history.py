@@ -17,7 +17,8 @@ from wavelet.waves.refusal import Code, Refused, Scope
 from wavelet.waves.stored import Key, StoredRecord
 
 FIRST_RECHECK = 8
-"""The batch of the second check. By then terms and adapters that start at zero have a gradient."""
+"""The batch of the first regular recheck. By then the weights have moved, so terms and adapters that start at zero have
+a gradient."""
 GROWTH = 8
 """The factor between regular checks, which makes three of them in a run of 300 steps."""
 FIRST_REGULAR_AUDIT = 64
