@@ -19,7 +19,7 @@ pairs = Dataset.from_list(
         for first, second in zip(rows[::2], rows[1::2], strict=False)
         if first["category"] == second["category"]
     ]
-).train_test_split(train_size=2048, test_size=704, seed=0)
+).train_test_split(train_size=1728, test_size=576, seed=0)
 
 model = SentenceTransformer("sentence-transformers/all-MiniLM-L6-v2", device="cpu")
 arguments = SentenceTransformerTrainingArguments(

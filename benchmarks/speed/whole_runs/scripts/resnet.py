@@ -45,7 +45,7 @@ digits = load_digits()
 pixels = F.interpolate(torch.tensor(digits.images).float()[:, None] / 8 - 1, 128, mode="bilinear").expand(-1, 3, -1, -1)
 training, validation = random_split(TensorDataset(pixels, torch.tensor(digits.target)), [1344, 453])
 
-trainer = lightning.Trainer(accelerator="cpu", max_epochs=5, default_root_dir=output)
+trainer = lightning.Trainer(accelerator="cpu", max_epochs=3, default_root_dir=output)
 trainer.fit(Classifier(), DataLoader(training, 32, shuffle=True), DataLoader(validation, 32))
 
 metrics = {name: trainer.callback_metrics[name].item() for name in ("loss", "accuracy")}

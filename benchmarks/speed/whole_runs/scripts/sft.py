@@ -21,7 +21,7 @@ chats = Dataset.from_list(
         }
         for problem in problems
     ]
-).train_test_split(train_size=120, test_size=40, seed=0)
+).train_test_split(train_size=72, test_size=24, seed=0)
 
 arguments = SFTConfig(
     str(output),
