@@ -14,7 +14,7 @@ from wavelet.devices.convolutional import algorithms, winograd
 from wavelet.devices.convolutional.library import channels_last
 from wavelet.devices.convolutional.native import ImageKernels
 from wavelet.devices.convolutional.normalization import UNBOUNDED, NormSettings, Unnormalized
-from wavelet.devices.convolutional.windows import SquareWindow
+from wavelet.devices.convolutional.sliding_windows import SquareWindow
 
 CHANNELS = 1, 3, 8, 15, 16, 17, 24, 32, 33, 64, 65, 130
 NARROWER = {"AVX512": ("AVX2", "DEFAULT"), "AVX2": ("DEFAULT",)}

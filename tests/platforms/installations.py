@@ -36,7 +36,7 @@ def main(folder):
     bare.mkdir()
     (bare / "git").symlink_to(shutil.which("git"))
     run("git", "clone", "--quiet", ROOT, clone)
-    run(sys.executable, "-c", "import backend; backend.build_sdist('..')", folder=clone, PYTHONPATH="wheels")
+    run(sys.executable, "-c", "import backend; backend.build_sdist('..')", folder=clone, PYTHONPATH="build_backend")
     run(*PIP, "wheel", "--no-deps", "--wheel-dir", folder, "--config-settings", "platform=linux-x86_64", clone)
 
     paths = {"with a compiler": os.environ["PATH"], "without a compiler": str(bare)}

@@ -21,7 +21,7 @@ from wavelet.checkpoints import folder, index
 from wavelet.devices import library_cache
 from wavelet.devices.attention.problem import Ranges
 from wavelet.devices.convolutional import algorithms
-from wavelet.devices.convolutional.windows import SquareWindow
+from wavelet.devices.convolutional.sliding_windows import SquareWindow
 from wavelet.jobs.data.names import Columns
 from wavelet.tools.cli import app, diagnoses
 from wavelet.waves.batch import cost

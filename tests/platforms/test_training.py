@@ -90,7 +90,7 @@ def test_convolutions_run_the_compiled_kernels(monkeypatch):
     calls = note_calls(monkeypatch, ImageLibrary)
     schedule = assert_plain_gradient(model, classify, [images(0), images(1)]).schedule
     assert "fast convolutions" in schedule.rewritten
-    assert {(name, 2) for name in ("depthwise", "normalization", "windows")} <= calls
+    assert {(name, 2) for name in ("depthwise", "normalization", "sliding_windows")} <= calls
     assert ({("winograd", 2), ("blocks", 2)} <= calls) == (sys.platform != "darwin")
 
 

@@ -39,7 +39,7 @@ def backend(monkeypatch, tmp_path_factory):
     monkeypatch.setattr("setuptools.logging.configure", lambda: None)  # It would change the root logger for good.
     monkeypatch.setattr(sys, "argv", [*sys.argv])
     monkeypatch.setattr(sys, "path", [*sys.path])
-    spec = importlib.util.spec_from_file_location("backend", ROOT / "wheels" / "backend.py")
+    spec = importlib.util.spec_from_file_location("backend", ROOT / "build_backend" / "backend.py")
     spec.loader.exec_module(module := importlib.util.module_from_spec(spec))
     monkeypatch.setitem(sys.modules, "backend", module)
     monkeypatch.setattr(recipe, "kernel_sources", lambda: [recipe.SOURCES / "products" / "products.cpp"])

@@ -10,7 +10,7 @@ import wavelet
 from wavelet.devices.convolutional.algorithms import Pointwise
 from wavelet.devices.convolutional.native import image_kernels
 from wavelet.devices.convolutional.normalization import NativeNormalization
-from wavelet.devices.convolutional.windows import NativeWindows
+from wavelet.devices.convolutional.sliding_windows import NativeWindows
 from wavelet.devices.convolutional.winograd import NativeWinograd
 from wavelet.waves.kernels.own_results import OwnResults
 from wavelet.waves.ledger import Ledger

@@ -13,7 +13,7 @@ from wavelet.devices.convolutional.convolution import NativeDepthwise
 from wavelet.devices.convolutional.library import channels_last, empty_images
 from wavelet.devices.convolutional.native import ImageKernels
 from wavelet.devices.convolutional.normalization import Unnormalized
-from wavelet.devices.convolutional.windows import WIDEST_VECTOR, SquareWindow
+from wavelet.devices.convolutional.sliding_windows import WIDEST_VECTOR, SquareWindow
 from wavelet.devices.products import native as products
 
 Needs = tuple[bool, bool]

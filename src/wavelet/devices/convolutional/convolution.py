@@ -17,7 +17,7 @@ from wavelet.devices.convolutional.library import (
     without_gaps,
 )
 from wavelet.devices.convolutional.normalization import Unnormalized
-from wavelet.devices.convolutional.windows import WIDEST_VECTOR, WINDOW_FIELDS, SquareWindow
+from wavelet.devices.convolutional.sliding_windows import WIDEST_VECTOR, WINDOW_FIELDS, SquareWindow
 
 _CONVOLVE, _DIFFERENTIATE = range(2)
 _DEPTHWISE_SIZES = 3, 5, 7

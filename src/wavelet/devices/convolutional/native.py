@@ -8,7 +8,7 @@ from wavelet._utils.text.warnings import KernelWarning, warn
 from wavelet.devices.building import BuildFailed
 from wavelet.devices.convolutional.convolution import NativeBlocks, NativeDepthwise
 from wavelet.devices.convolutional.normalization import NativeNormalization
-from wavelet.devices.convolutional.windows import NativeWindows
+from wavelet.devices.convolutional.sliding_windows import NativeWindows
 from wavelet.devices.convolutional.winograd import NativeWinograd
 
 

@@ -19,7 +19,7 @@ from wavelet.devices.convolutional.algorithms import DirectSum, algorithm_for
 from wavelet.devices.convolutional.library import channels_last
 from wavelet.devices.convolutional.native import ImageKernels, image_kernels
 from wavelet.devices.convolutional.normalization import NormSettings
-from wavelet.devices.convolutional.windows import SquareWindow
+from wavelet.devices.convolutional.sliding_windows import SquareWindow
 from wavelet.devices.products import native as products
 from wavelet.tools.bench.turns import Spread, speedups, take_turns
 from wavelet.tools.report.meters import seconds_of

@@ -14,7 +14,7 @@ from tests.support.texts import assert_close, gradients
 from tests.support.torch_versions import needs_second_wave
 from wavelet.devices.convolutional.algorithms import Winograd
 from wavelet.devices.convolutional.normalization import NativeNormalization
-from wavelet.devices.convolutional.windows import SquareWindow
+from wavelet.devices.convolutional.sliding_windows import SquareWindow
 from wavelet.waves.kernels.convolutional import operators
 from wavelet.waves.kernels.convolutional.functions import FastConvolution, KernelRun
 from wavelet.waves.weight_gradients import Product

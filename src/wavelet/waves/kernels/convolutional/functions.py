@@ -21,7 +21,7 @@ from wavelet.devices.convolutional.algorithms import DirectSum
 from wavelet.devices.convolutional.library import channels_last
 from wavelet.devices.convolutional.native import ImageKernels
 from wavelet.devices.convolutional.normalization import UNBOUNDED, Bounds, Normalization, NormSettings, Unnormalized
-from wavelet.devices.convolutional.windows import SquareWindow
+from wavelet.devices.convolutional.sliding_windows import SquareWindow
 from wavelet.waves.kernels.own_results import OwnResults, Results
 
 

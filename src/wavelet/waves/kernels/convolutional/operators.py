@@ -23,7 +23,7 @@ from wavelet._utils.blame import delegate
 from wavelet.devices.convolutional.algorithms import DirectSum, algorithm_for, bounded_algorithm_for
 from wavelet.devices.convolutional.native import image_kernels
 from wavelet.devices.convolutional.normalization import Normalization, NormSettings
-from wavelet.devices.convolutional.windows import SquareWindow
+from wavelet.devices.convolutional.sliding_windows import SquareWindow
 from wavelet.waves.batch import cost
 from wavelet.waves.kernels.channels_last import GET_NODE, GRADIENT_ACCESS
 from wavelet.waves.kernels.convolutional.functions import (

@@ -5,7 +5,7 @@
 //    write to the same place, and nothing must be cleared first. Only folding scatters, with a thread for each image.
 // 2. Pooling keeps one byte for each output, where torch keeps eight and the whole input.
 //
-// windows.py is the only caller. Nothing is allocated here.
+// sliding_windows.py is the only caller. Nothing is allocated here.
 
 #include <algorithm>
 
@@ -14,7 +14,7 @@
 
 enum Operation : int64_t { kPool, kDifferentiatePool, kUnfold, kFold };
 
-// windows.py repeats this structure field by field.
+// sliding_windows.py repeats this structure field by field.
 struct Call {
   Team team;
   float* workspace;
@@ -159,13 +159,13 @@ void fold(const Call& call, int64_t image) {
 }  // namespace
 
 // The loader compares this with the size of Python's copy of the structure.
-extern "C" int64_t wavelet_windows_call_size() { return sizeof(Call); }
+extern "C" int64_t wavelet_sliding_windows_call_size() { return sizeof(Call); }
 
 // Returns how many floats a call needs.
-extern "C" int64_t wavelet_windows_workspace(const Call*) { return 0; }
+extern "C" int64_t wavelet_sliding_windows_workspace(const Call*) { return 0; }
 
 // No size may be zero, and each window of a pooling must have a pixel.
-extern "C" void wavelet_windows(const Call* call) {
+extern "C" void wavelet_sliding_windows(const Call* call) {
   if (call->operation == kFold) {
     return for_each(call->team, call->images, [&](int64_t image, int64_t) { fold(*call, image); });
   }

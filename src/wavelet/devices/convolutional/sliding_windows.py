@@ -53,7 +53,7 @@ class SquareWindow(NamedTuple):
 class NativeWindows(ImageLibrary):
     """Computes max pooling and its gradient, and unfolds windows."""
 
-    name = "windows"
+    name = "sliding_windows"
     structure = call_structure(("input", "output", "winners", "of_input"), WINDOW_FIELDS)
 
     def pool(self, images: Tensor, window: SquareWindow) -> tuple[Tensor, Tensor]:
