@@ -12,6 +12,7 @@ from torch.nn import functional as F
 
 import wavelet
 from tests.support.texts import Text, classify, logits, next_token, pooled, texts
+from tests.waves.skipping.test_prefix_guards import Causal
 from wavelet.waves.batch import cost
 from wavelet.waves.batch.cost import SHORT_EVALUATION
 
@@ -71,6 +72,23 @@ def test_a_frozen_model_skips_its_padding_from_the_first_batch_on(function):
     assert schedules[-1].audit.batch == 0
     assert "skipping: on" in schedules[-1].explain()
     assert "microbatches" not in schedules[-1].explain()
+
+
+@pytest.mark.parametrize(("num_prompts", "shares"), [(4, False), (1, True)])
+def test_prefixes_are_shared_only_if_most_tokens_repeat_one(num_prompts, shares):
+    def prompted(seed):
+        batch = texts(seed, 8, longest=6)
+        prompts = texts(seed + 1, num_prompts, longest=20, padding="none")["ids"].repeat(8 // num_prompts, 1)
+        ids = torch.cat([prompts, batch["ids"]], 1)
+        return {"input_ids": ids, "attention_mask": (ids > 0).long(), "labels": ids.masked_fill(ids == 0, -100)}
+
+    def loss(model, batch):
+        return F.cross_entropy(model(batch["input_ids"], None).flatten(0, 1), batch["labels"].flatten())
+
+    model = Causal(lambda states, flags, gate: states).eval()
+    schedule = evaluated_like_plain(model, loss, map(prompted, range(3)))[-1]
+    assert schedule.computed < 1
+    assert ("shared prefixes" in schedule.rewritten) == shares
 
 
 def test_images_get_the_kernels_and_come_back_in_the_usual_layout():
