@@ -155,7 +155,7 @@ def _numpy_state() -> Any:
     """Return NumPy's random state. Reading it takes 0.1 ms, so it is read again only if its memory has changed."""
     generator = numpy.random.get_bit_generator()  # type: ignore[attr-defined,unused-ignore]
     if type(generator) is not numpy.random.MT19937:
-        return numpy.random.get_state(legacy=True)
+        return numpy.random.get_state(legacy=False)
     memory = ctypes.string_at(generator.ctypes.state_address, _MT19937_BYTES)
     state: Any = _known_states.get(memory)
     if state is None or state[3]:  # using up a cached normal draw does not change that memory
@@ -171,6 +171,26 @@ def _comparable(numpy_state: Any) -> Any:
     if isinstance(numpy_state, tuple):
         return tuple(map(_comparable, numpy_state))
     return numpy_state.tobytes() if isinstance(numpy_state, numpy.ndarray) else numpy_state
+
+
+def _storable(numpy_state: Any) -> Any:
+    """Replace the arrays in NumPy's state, which ``weights_only=True`` would not load."""
+    if isinstance(numpy_state, dict):
+        return {name: _storable(value) for name, value in numpy_state.items()}
+    if isinstance(numpy_state, tuple):
+        kind, keys, *rest = numpy_state
+        return str(kind), torch.from_numpy(keys.astype("int64")), *rest
+    return numpy_state.tolist() if isinstance(numpy_state, numpy.ndarray) else numpy_state
+
+
+def _from_stored(stored: Any) -> Any:
+    """Undo `_storable`."""
+    if not isinstance(stored, dict):
+        kind, keys, *rest = stored
+        return kind, keys.numpy().astype("uint32"), *rest
+    nested = {name: _from_stored(value) for name, value in stored.items() if isinstance(value, dict)}
+    arrays = {name: numpy.array(value, dtype="uint64") for name, value in stored.items() if isinstance(value, list)}
+    return stored | nested | arrays
 
 
 def _are_equal(first: Tensor | None, second: Tensor | None) -> bool:
@@ -229,10 +249,9 @@ class RandomState:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the snapshot as tensors and plain values, so that it loads with ``weights_only=True``."""
-        kind, keys, *rest = self._numpy
         return {
             "python": self._python,
-            "numpy": (str(kind), torch.from_numpy(keys.astype("int64")), *rest),
+            "numpy": _storable(self._numpy),
             "torch": self._torch,
             "device": self._on_device,
         }
@@ -241,7 +260,6 @@ class RandomState:
         """Replace the states by saved ones; `restore` makes them current."""
         version, keys, gauss = state["python"]
         self._python = (version, tuple(keys), gauss)
-        kind, numbers, *rest = state["numpy"]
-        self._numpy = (kind, numbers.numpy().astype("uint32"), *rest)
+        self._numpy = _from_stored(state["numpy"])
         self._torch = state["torch"]
         self._on_device = state["device"]

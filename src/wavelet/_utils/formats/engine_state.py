@@ -7,7 +7,7 @@ Version 8 adds the features "packed attention", "widened products", "fused GELU"
 keys are "overlap" in "in_place"; "early", "kept_in" and "casts_weights" in skipping's verdicts; and "trimmed_work" in
 those of the gradient check. A cost may end with ``is_convolutional``, and a side with ``length_field``. An asynchronous
 rule has its findings in "in_place" too, where 0.5.0 had at most "verdicts". Skipping's verdicts from 0.6.0 and before
-lack "forward", "products_per_token", "ignores_padding" and "declined".
+lack "forward", "products_per_token", "ignores_padding", "declined" and "inconclusive".
 """
 
 from __future__ import annotations

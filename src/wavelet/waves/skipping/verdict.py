@@ -219,14 +219,20 @@ class SkipVerdict(StoredRecord):
         """Return plain values.
 
         The stored format has the norm and the loss of a comparison, which are zero before the first, and an empty list
-        for no workload.
+        for no workload. The kernels' ``"retries"`` hide the check's entry of that name, which so needs another key.
         """
-        return {**super().state_dict(), "loss": 0.0, "workload": list(self.workload or ())}
+        return {
+            **super().state_dict(),
+            "loss": 0.0,
+            "workload": list(self.workload or ()),
+            "inconclusive": self.checks.num_inconclusive,
+        }
 
     @classmethod
     def from_state(cls, state: Mapping[str, Any]) -> SkipVerdict:
         """Restore a verdict, but look for compiled functions again, which the resumed program may no longer have."""
         verdict = super().from_state(state)
+        verdict.checks.num_inconclusive = state.get("inconclusive", verdict.checks.num_inconclusive)
         lasting = {part: refusal for part, refusal in verdict.refused.items() if refusal.code is not Code.COMPILED}
         if lasting == verdict.refused:
             return verdict
