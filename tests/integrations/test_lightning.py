@@ -412,7 +412,7 @@ def test_the_norm_of_the_gradient_is_known_without_clipping(tmp_path):
 
 
 def test_what_waves_cannot_do_is_refused(tmp_path):
-    with pytest.raises(ValueError, match="compile is not for the engine here: compile parts of the module"):
+    with pytest.raises(ValueError, match=r"compile cannot be passed to Wavelet.*: compile parts of the module"):
         WaveletStrategy(compile=True)
 
     class Carries(Classifier):

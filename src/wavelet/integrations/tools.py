@@ -33,7 +33,7 @@ def check_options(options: Mapping[str, Any], told: Mapping[str, str], own: Coll
     known = {*inspect.signature(Wavelet).parameters, *own} - {"model", "optimizer", "loss", *told}
     for name in options:
         if name in told:
-            raise ValueError(f"{name} is not for the engine here: {told[name]}.")
+            raise ValueError(f"{name} cannot be passed to Wavelet under this framework: {told[name]}.")
         if name not in known:
             raise ValueError(f"{name} is no option of the engine: it has {', '.join(sorted(known))}.")
     return dict(options)

@@ -233,8 +233,8 @@ def refuses(rank, size):
     for options, message in (
         ({"replicate": None}, "replicate="),
         ({"exchange": LocalSGD(2)}, "leave exchange out"),
-        ({"budget": "1x"}, "budget='1x' is not there yet for sharded models"),
-        ({"waves": "auto"}, "waves='auto' is not there yet"),
+        ({"budget": "1x"}, "budget='1x' is not supported for sharded models"),
+        ({"waves": "auto"}, "waves='auto' is not supported"),
     ):
         with pytest.raises(ValueError, match=message):
             wavelet.Wavelet(model, adamw(model), loss, **{"replicate": sharded, **options})

@@ -244,7 +244,8 @@ def test_batch_norm_over_few_samples_is_reported(recwarn, size, trains, places):
     with wavelet.Wavelet(model, optimizer, lambda model, x: model(x).square().mean()) as engine:
         engine.step(torch.randn(size, 8 * places))
     told = [
-        "BatchNorm takes its statistics from microbatches of 16 samples" in str(warning.message) for warning in recwarn
+        "BatchNorm takes its statistics from parts of a batch of 16 samples" in str(warning.message)
+        for warning in recwarn
     ]
     assert told == [True] * (size < 24 and trains and places == 1)
 

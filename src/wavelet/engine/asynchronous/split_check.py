@@ -88,8 +88,8 @@ def check_parts(
     unlike = found.unlike
     if found.normalizes and part.samples < LEAST_TO_NORMALIZE:
         unlike = unlike or (
-            f"BatchNorm takes its statistics from microbatches of {part.samples} samples, and learns worse from so "
-            f"few; keep batches whole with {options.words.whole.format('K')}"
+            f"BatchNorm takes its statistics from parts of a batch of {part.samples} samples, and learns worse "
+            f"from so few; keep batches whole with {options.words.whole.format('K')}"
         )
     told = known is not None and known.told
     if unlike and not told:

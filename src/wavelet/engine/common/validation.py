@@ -191,7 +191,7 @@ def check_sharded(exchange: object, unknown: Mapping[str, object]) -> None:
         raise ValueError("fully_shard already synchronizes the ranks of a sharded model: leave exchange out.")
     for name, value in unknown.items():
         if value:
-            raise ValueError(f"{name}={value!r} is not there yet for sharded models: leave it out.")
+            raise ValueError(f"{name}={value!r} is not supported for sharded models: leave it out.")
 
 
 def check_tensor_parallel(
