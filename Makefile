@@ -146,4 +146,8 @@ bench-asynchronous: .venv/ready  ## speed and loss of the asynchronous rules on 
 docs: .venv/docs  ## build the documentation into site/
 	$(BIN)/mkdocs build --strict
 
+.PHONY: docs-serve
+docs-serve: .venv/docs  ## serve the documentation on this machine, where its search works
+	$(BIN)/mkdocs serve
+
 .PHONY: help setup demo test test-second-tier test-all durations torch-versions lowest-versions test-ray check bench bench-all bench-pretrained bench-asynchronous docs

@@ -80,11 +80,6 @@ SECTIONS = {
     "trainers-qlora": "benchmarks/speed/trainers/run.py DATA --rounds 12 --cases qlora",
     "budgets": "benchmarks/memory/budgets/run.py DATA --cases distilbert",
     "contrastive": "benchmarks/memory/contrastive/run.py DATA --cases cached",
-    "two_ranks": (
-        "benchmarks/multi_rank/two_ranks/run.py DATA --cases minilm-500mbit "
-        "--rows ddp trimmed default plain computation --rounds 6 --side-rounds 3"
-    ),
-    "two_ranks-simulated": "benchmarks/multi_rank/simulated_ranks/run.py",
     "sharded-transformer": (
         "benchmarks/multi_rank/sharded/run.py --models transformer "
         "--rows vanilla gpipe 1f1b fsdp fsdp-stay default neighbour"

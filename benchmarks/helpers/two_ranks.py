@@ -6,7 +6,6 @@ import copy
 import gc
 import time
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
 from dataclasses import replace
 from itertools import pairwise
 from typing import Any
@@ -22,7 +21,6 @@ from wavelet.tools.bench.scripts import gather
 
 Batch = dict[str, Tensor]
 BUCKETS_MB = (1.0, 5.0, 25.0)
-MICROBATCHES = 4
 
 
 def fresh(job: Job) -> Job:
@@ -55,21 +53,6 @@ class Ddp:
     def step(self, batch: Batch) -> None:
         """Train a whole batch."""
         self.job.loss(self.model, batch).backward()
-        self._update()
-
-    def step_trimmed(self, batch: Batch) -> None:
-        """Sort the texts by length and accumulate trimmed microbatches; the last and longest hides the all-reduce."""
-        lengths = batch["attention_mask"].sum(1)
-        targets = lengths - 1 if batch["labels"].ndim > 1 else torch.ones_like(lengths)
-        groups = lengths.argsort().chunk(MICROBATCHES)
-        for rows in groups:
-            width = int(lengths[rows].max())
-            part = {name: each[rows, :width] if each.ndim > 1 else each[rows] for name, each in batch.items()}
-            with nullcontext() if rows is groups[-1] else self.model.no_sync():
-                (self.job.loss(self.model, part) * (targets[rows].sum() / targets.sum())).backward()
-        self._update()
-
-    def _update(self) -> None:
         torch.nn.utils.clip_grad_norm_(self.model.parameters(), self.job.clip_grad_norm)
         self.job.optimizer.step()
         self.job.optimizer.zero_grad()

@@ -163,9 +163,12 @@ def on_rank(rank, size, setting):
 
 def table():
     """Return whether each optimization runs, by its name and that of the setting."""
-    lines = PAGE.read_text().partition("| Setting |")[2].partition("\n\n")[0].lower().splitlines()
-    names, _, *rows = ([cell.strip() for cell in line.strip(" |").split("|")] for line in lines)
-    return {setting: dict(zip(names, (cell == "yes" for cell in cells), strict=True)) for setting, *cells in rows}
+    page = PAGE.read_text().lower()
+    lines = page.partition("| setting |")[2].partition("\n\n")[0].splitlines()[2:]
+    rows = [[cell.strip().split(", ") for cell in line.strip("|").split("|")] for line in lines]
+    always = map(str.strip, page.partition("allows these optimizations:")[2].partition(".")[0].split(","))
+    names = {*always, *(name for _, lost in rows for name in lost)} - {"nothing"}
+    return {setting: {name: name not in lost for name in names} for settings, lost in rows for setting in settings}
 
 
 def assert_row(setting, names):
