@@ -94,7 +94,7 @@ PATHS: dict[str, str] = {
     "waves.skipping.products": "waves.kernels.products",
     "waves.watcher": "waves.progress_events",
 }
-"""Packages and modules that have moved whole. The old path gives the very same module, without a warning.
+"""Packages and modules that have moved whole. The old path imports the same module object, without a warning.
 
 A new path may have moved again, and then has an entry of its own."""
 
@@ -192,11 +192,11 @@ NAMES: dict[str, str] = {
     "updates.Rounds": "engine.asynchronous.rounds",
     "updates.UpdateRule": "engine.asynchronous.rules.rule",
 }
-"""Names that have left their module, and the module that now holds each; after a colon, under which name."""
+"""The new module of each name that has left its module, written as ``module:new_name`` if it was also renamed."""
 
 
 def current_path(path: str) -> str:
-    """Return where a module is now, given its dotted path in a release; both without ``wavelet.``."""
+    """Return a module's current dotted path, given its path in an earlier release. Both omit ``wavelet.``."""
     parts = path.split(".")
     for length in range(len(parts), 0, -1):
         if (start := ".".join(parts[:length])) in PATHS:
@@ -221,7 +221,7 @@ def moved(module: str, name: str, *, stacklevel: int = 2) -> Any:
 
 
 def _give_old_names(module: ModuleType) -> None:
-    """Let a module find the names that it had under any of its paths."""
+    """Give a module a ``__getattr__`` that resolves the names it had in earlier releases, under any of its paths."""
 
     def look_up(name: str) -> Any:
         old_paths = (f"{owner}.{name}".removeprefix("wavelet.") for owner in _OWNERS[module.__name__])
@@ -234,7 +234,7 @@ def _give_old_names(module: ModuleType) -> None:
 
 
 def _owners() -> dict[str, list[str]]:
-    """The modules that have lost a name or a submodule, by their present names, with the old names of each."""
+    """Map the current path of each module that has lost a name or a submodule to that module's old paths."""
     owners: dict[str, list[str]] = {}
     for old in sorted({path.rpartition(".")[0] for path in _OLD_NAMES} - MODULES.keys()):
         owners.setdefault(f"wavelet.{current_path(old)}".rstrip("."), []).append(f"wavelet.{old}".rstrip("."))
@@ -246,7 +246,7 @@ _OWNERS = _owners()
 
 
 class _OwnerLoader(Loader):
-    """Gives one of `_OWNERS` its old names, and lets its own loader run it."""
+    """Wraps the loader of a module in `_OWNERS`, to make the module's old names resolve before its code runs."""
 
     def __init__(self, loader: Loader) -> None:
         self._loader = loader

@@ -1,4 +1,4 @@
-"""Turning batches into updates: the public classes, and the `synchronous` and `asynchronous` runtimes."""
+"""Turns batches into updates. Holds the public classes, and the `synchronous` and `asynchronous` runtimes."""
 
 from wavelet.engine.evaluator import Evaluator
 from wavelet.engine.wavelet import Wavelet

@@ -36,7 +36,7 @@ ROUNDS = 3
 NUM_TIMED = 4
 """The number of batches that a profile times."""
 NUM_BESIDE = 6
-"""The batches per wave on which the waves' contention is measured."""
+"""The number of batches per wave that are timed to measure how much concurrent waves slow each other down."""
 
 Make = Callable[..., ReplicaRuntime]
 
@@ -46,7 +46,7 @@ def choose_waves(engine: Runtime, batch: Any) -> int:
     options, request = engine.options, engine.options.request
     model, optimizer, replicate = engine.model, engine.optimizer, options.replicate
     settings, accumulate = options.settings, engine.accumulate
-    batch = move(batch, None, copy=True)  # a loss may write there
+    batch = move(batch, None, copy=True)  # the loss function may modify the batch in place
     whole_rounds = RULES[engine.update].whole_rounds
     try:
         parts = Samples().divide(batch, 2) if whole_rounds and accumulate == 1 else [Part(batch, None)]
@@ -75,7 +75,7 @@ def choose_waves(engine: Runtime, batch: Any) -> int:
         def budgeted(model: nn.Module, optimizer: Optimizer, count: int) -> ReplicaRuntime:
             return make(model, optimizer, count, replace(request, budget=Budget(ratio=count)))
 
-        if whole_rounds:  # both are measured with what each of two waves takes
+        if whole_rounds:  # profile both wave counts on half the batch, which is what each of two waves gets
             batch, accumulate = parts[0].batch, 2
         profiles: dict[int, Profile] = {}
         for count in (1, 2):
@@ -97,14 +97,14 @@ def compare(
     """Return each system's batches per second, as the median of alternating rounds on copies of the model.
 
     Args:
-        systems: each makes, from a model and an optimizer, something with ``step(batch)`` and ``drain()`` that is left
-            as a context manager.
-        model: copied for each system.
-        optimizer: copied too.
-        replicate: for models that cannot be copied.
-        batches: gone through again and again.
-        seconds: of one round of one system.
-        on_round: called after each.
+        systems: Factories of the training loops to compare, by name. A factory takes a model and an optimizer, and
+            returns a context manager with ``step(batch)`` and ``drain()``.
+        model: The model, which is copied for every round of every system.
+        optimizer: The optimizer, which is copied with the model.
+        replicate: Builds a fresh model, if the model cannot be deep-copied.
+        batches: The batches to cycle through.
+        seconds: The minimum duration of one round of one system.
+        on_round: Called after each round of each system.
     """
     rates: dict[Any, list[float]] = {name: [] for name in systems}
     for _ in range(ROUNDS):
@@ -112,7 +112,7 @@ def compare(
             with make(*copies(model, optimizer, replicate)) as loop:
                 rates[name].append(_rate(loop, batches, seconds))
             on_round()
-    return {name: sorted(found)[ROUNDS // 2] for name, found in rates.items()}
+    return {name: sorted(round_rates)[ROUNDS // 2] for name, round_rates in rates.items()}
 
 
 def _maker(make: Make, count: int) -> Callable[[nn.Module, Optimizer], Any]:
@@ -121,7 +121,7 @@ def _maker(make: Make, count: int) -> Callable[[nn.Module, Optimizer], Any]:
 
 def _rate(loop: Any, batches: Sequence[Any], seconds: float) -> float:
     source = itertools.cycle(batches)
-    for batch in itertools.islice(source, 8):  # lazy state, caches, the first batches alone
+    for batch in itertools.islice(source, 8):  # warm up: lazy state, caches, and first batches that do not overlap
         loop.step(batch)
     loop.drain()
     start, count = time.perf_counter(), 0
@@ -141,7 +141,7 @@ def profile_with(
     count: int,
     before: dict[int, Profile],
 ) -> Profile:
-    """Profile ``count`` waves, with the same blocks as the profiles ``before``."""
+    """Profile a runtime with ``count`` waves, using the same blocks as the earlier profiles in ``before``."""
     with make(*copies(model, optimizer, replicate), count) as engine:
         profiler = engine.memory.profiler
         for known in before.values():
@@ -157,26 +157,26 @@ def profile_with(
                 engine.step(batch)
             engine.drain()
             profiler.time(events, freely=budget != "1x", tightly=budget == "1x")
-        found: Profile = profiler.profile()
-        return found
+        profile: Profile = profiler.profile()
+        return profile
 
 
 def merged(profiles: dict[int, Profile], smaller: Smaller | None) -> Profile:
-    """One profile with the timings of all, which have the same blocks; the bytes are the largest."""
+    """Merge profiles of the same blocks, keeping the timing of each wave count and the largest memory sizes."""
     first = profiles[min(profiles)]
     timings: dict[int, Timing] = {}
     bytes_ = first.bytes
-    for count, found in profiles.items():
-        timings[count] = found.timings[count]
-        bytes_ = bytes_.most(found.bytes)
+    for count, profile in profiles.items():
+        timings[count] = profile.timings[count]
+        bytes_ = bytes_.most(profile.bytes)
     return replace(first, timings=timings, bytes=bytes_, smaller=smaller)
 
 
 @contextmanager
 def untouched(model: nn.Module) -> Iterator[None]:
-    """Restore the random state and the caller's number of threads afterwards.
+    """Hide the side effects of a measurement: restore the random state and release unused memory afterwards.
 
-    Budget warnings are suppressed, since the user gave no budget, and so are those about the training of copies.
+    Budget warnings are suppressed, since the user gave no budget. So are the warnings about training the copies.
     """
     device = make_device(check_model(model, num_waves=1), 1)
     state = RandomState(device)
@@ -188,15 +188,15 @@ def untouched(model: nn.Module) -> Iterator[None]:
             yield
     finally:
         state.restore()
-        gc.collect()  # engines are cycles
-        device.give_back()  # what the copies have used: the allocator would keep it beside what training needs
+        gc.collect()  # engines contain reference cycles
+        device.give_back()  # or the allocator would keep the copies' memory on top of what training needs
 
 
 def copies(
     model: nn.Module, optimizer: Optimizer | None, replicate: Callable[[], nn.Module] | None
 ) -> tuple[nn.Module, Optimizer]:
-    fresh = make_replicas(model, 1, replicate)[0].model
-    own = list(fresh.parameters())
+    model_copy = make_replicas(model, 1, replicate)[0].model
+    parameters = list(model_copy.parameters())
     if optimizer is None:
-        return fresh, torch.optim.SGD(own, lr=1e-9)
-    return fresh, OptimizerCopy(optimizer, list(model.parameters()), own).optimizer
+        return model_copy, torch.optim.SGD(parameters, lr=1e-9)
+    return model_copy, OptimizerCopy(optimizer, list(model.parameters()), parameters).optimizer

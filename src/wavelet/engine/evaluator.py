@@ -27,9 +27,9 @@ class Evaluator(Generic[_Result]):
     predictions = [evaluator(batch).argmax(-1) for batch in loader]
     ```
 
-    Results equal the plain loop's up to rounding, with one exception. A result for each token holds arbitrary values
-    at padding whose label is -100. Keep one evaluator for all epochs, since its first two batches run plainly, and
-    its third is checked and audited.
+    Results equal the plain loop's up to rounding, with one exception: per-token outputs hold arbitrary values at
+    padding whose label is -100. Keep one evaluator for all epochs, since its first two batches run without
+    optimizations, and its third is checked and audited.
 
     Args:
         model: Any module. It needs no trainable weight, and an open engine may be training it. Its mode is not changed.
@@ -37,7 +37,7 @@ class Evaluator(Generic[_Result]):
             batch, and undo what those calls change.
 
     Raises:
-        ValueError: The model is no module, or the function cannot be called.
+        ValueError: The model is not a module, or the function is not callable.
     """
 
     def __init__(self, model: nn.Module, function: Callable[[Any, Any], _Result]) -> None:
@@ -65,7 +65,7 @@ class Evaluator(Generic[_Result]):
         return self._evaluation.schedule
 
     def close(self) -> None:
-        """Give back the freed memory that is kept for the next batch. The evaluator can be called again afterwards."""
+        """Release the memory that is cached for the next batch. The evaluator can still be called afterwards."""
         self._evaluation.release_memory()
 
     def __enter__(self) -> Evaluator[_Result]:

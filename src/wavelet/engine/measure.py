@@ -39,18 +39,18 @@ def profile(
     Runs about 45 steps on copies of the model; the model, its optimizer and random state stay as they are.
 
     Args:
-        model: on one device, CPU or CUDA.
-        loss: as for `wavelet.Wavelet`.
-        batch: the largest batch that training will use.
-        optimizer: an optimizer or a list of them, whose step is measured too. The default is SGD without state.
-        waves: the numbers of waves to measure; 1 is the baseline.
-        autocast: as for `wavelet.Wavelet`.
-        compile: as for `wavelet.Wavelet`.
-        replicate: as for `wavelet.Wavelet`.
-        blocks: as for `wavelet.Wavelet`.
+        model: The model, which must be on the CPU or on one CUDA device.
+        loss: The loss function ``loss(model, batch)``, as for `wavelet.Wavelet`.
+        batch: The largest batch that training will use.
+        optimizer: An optimizer or a list of them, whose step is measured too. The default is SGD without state.
+        waves: The numbers of waves to measure; 1 is the baseline.
+        autocast: The autocast dtype for the forward, such as ``torch.bfloat16``.
+        compile: Whether to compile the model's forward.
+        replicate: Builds a fresh model, if ``copy.deepcopy`` cannot copy the model.
+        blocks: The modules, or their names, at which a forward may wait for memory. By default they are detected.
 
     Raises:
-        ValueError: an argument is invalid.
+        ValueError: An argument is invalid.
     """
     if not isinstance(waves, Sequence) or not waves or any(type(count) is not int or count < 1 for count in waves):
         raise ValueError(f"waves={waves!r} makes no sense: give the numbers of waves to measure, such as (1, 2).")
@@ -66,7 +66,7 @@ def profile(
 
     given = None if optimizer is None else together(optimizer)
     names = block_names(model, blocks)
-    batch = move(batch, None, copy=True)  # a loss may write there
+    batch = move(batch, None, copy=True)  # the loss function may modify the batch in place
     profiles: dict[int, Profile] = {}
     with untouched(model):
         for count in sorted(set(waves)):
@@ -80,28 +80,31 @@ def rate_times_curvature(
 ) -> float:
     """Measure the optimizer's first step against the loss's curvature: 1 reaches the minimum, and 2 is unstable.
 
-    From the gradients at both ends of that step, Δ·(g′ − g) / −Δ·g, on copies. For SGD that is its rate times the
-    curvature along the gradient. Across it the loss may be more curved.
+    The result is Δ·(g′ − g) / −Δ·g, where Δ is the step on a copy of the model, and g and g′ are the gradients before
+    and after the step. For SGD this is the learning rate times the curvature along the gradient. The curvature may be
+    higher in other directions.
     """
     with untouched(model):
-        fresh, own = copies(model, optimizer, None)
-        weights = [each for each in fresh.parameters() if each.requires_grad]
+        model_copy, optimizer_copy = copies(model, optimizer, None)
+        weights = [weight for weight in model_copy.parameters() if weight.requires_grad]
         batch = move(batch, weights[0].device, copy=True)
 
         def gradients() -> Tensor:
             state = RandomState(make_device(weights[0].device, 1))
             with autocasting(weights[0].device, autocast):
-                value, *_ = split_result(loss(fresh, batch))
+                value, *_ = split_result(loss(model_copy, batch))
             value.backward()
-            state.restore()  # dropout drops the same
-            return flat([torch.zeros_like(each) if each.grad is None else each.grad.to_dense() for each in weights])
+            state.restore()  # both gradients must use the same dropout masks
+            return flat(
+                [torch.zeros_like(weight) if weight.grad is None else weight.grad.to_dense() for weight in weights]
+            )
 
         def flat(tensors: Sequence[Tensor]) -> Tensor:
-            return torch.cat([each.detach().flatten().double() for each in tensors])
+            return torch.cat([tensor.detach().flatten().double() for tensor in tensors])
 
         start, before = flat(weights), gradients()
-        own.step()
-        own.zero_grad()
+        optimizer_copy.step()
+        optimizer_copy.zero_grad()
         step = flat(weights) - start
         return float(step @ (gradients() - before) / -(step @ before))
 
@@ -119,12 +122,12 @@ def _smaller(
             while engine.plan is None:
                 engine.step(smaller)
             return Smaller(half, engine.plan.profile.peak)
-    except Exception:  # a model may be made for one size
+    except Exception:  # the model may accept only one batch size
         return None
 
 
 def first_samples(batch: Any, count: int, samples: int) -> Any:
-    """The first ``count`` of the ``samples`` in a batch; None where that is none, or a tensor is not cut by samples."""
+    """Return the first ``count`` samples, or None if ``count`` is 0 or a tensor does not have ``samples`` rows."""
     if not count or any(tensor.dim() == 0 or len(tensor) != samples for tensor in tensors_in(batch)):
         return None
     return map_tensors(batch, lambda item: item[:count] if isinstance(item, Tensor) else item)

@@ -38,8 +38,9 @@ class Wavelet:
     """Trains ``model`` faster and in less memory, with the gradient of the plain loop.
 
     It skips the tokens that cannot affect the loss, and on a CPU has faster kernels for attention and convolutions.
-    Where that pays or a budget needs it, a batch is split into microbatches, of which one's forward runs beside
-    another's backward (MLSys 2021). Audits compare all this with the plain loop, and `schedule` says what runs and why.
+    If it is faster or a memory budget needs it, a batch is split into microbatches, and one microbatch's forward
+    overlaps another's backward (MLSys 2021). Audits compare all this with the plain loop, and `schedule` says what runs
+    and why.
 
     ```python
     engine = wavelet.Wavelet(model, optimizer, loss)
@@ -48,64 +49,69 @@ class Wavelet:
     ```
 
     Args:
-        model: any module. Waves need it on the CPU or on one CUDA device; elsewhere batches run serially.
-        optimizer: an optimizer, or a list of them that each step once per update. It may be None with `backward`.
+        model: Any module. Waves need it on the CPU or on one CUDA device; elsewhere batches run serially.
+        optimizer: An optimizer, or a list of them that each step once per update. It may be None with `backward`.
         loss: ``loss(model, batch)`` returns a scalar tensor, or a mapping with ``"loss"``. An optional ``"weight"``
             says how many items the loss is a mean over; the other entries appear in ``step.outputs``.
-        waves: how many microbatches may overlap, from 1 to 64. ``waves=1`` alone is the plain loop, bit for bit.
+        waves: How many microbatches may overlap, from 1 to 64. ``waves=1`` alone is the plain loop, bit for bit.
             Under an asynchronous rule ``"auto"`` times one and two waves; otherwise it means 2.
-        update: None takes the rule of a plan or a loaded state, and is otherwise ``"synchronous"``. The asynchronous
-            rules train one replica per wave: ``"predicted"`` (waves continue from a prediction of the next weights),
-            ``"neighbour"`` (the paper's: each wave steps with the mean of the last K gradients) and ``"delayed"``.
-        accumulate: batches per update in `step`, which takes the mean over all their samples.
-        microbatches: ``"auto"``, which is the default unless ``waves=1``, or a number. A number splits even if the
-            check fails, with a warning; 1 keeps batches whole. Under an asynchronous rule, 1 also gives the paper's
-            schedule, in which each forward runs beside another wave's backward.
-        trim: whether to remove each microbatch's padding, where the check shows that the gradient stays the same.
-        skip: whether linear layers compute only the tokens that the loss needs. They do by default, unless ``waves=1``,
+        update: The update rule. None takes the rule of a plan or a loaded state, and otherwise means ``"synchronous"``.
+            The asynchronous rules train one replica per wave: ``"predicted"`` (waves continue from a prediction of the
+            next weights), ``"neighbour"`` (the paper's rule: each wave steps with the mean of the last ``waves``
+            gradients) and ``"delayed"``.
+        accumulate: The number of batches per update in `step`, which takes the mean over all their samples.
+        microbatches: The number of microbatches per batch, or ``"auto"``, which is the default unless ``waves=1``. A
+            number splits even if the gradient check fails, with a warning; 1 keeps batches whole. Under an asynchronous
+            rule, 1 also gives the paper's schedule, in which each forward overlaps another wave's backward.
+        trim: Whether to remove each microbatch's padding, if a check shows that the gradient stays the same.
+        skip: Whether linear layers compute only the tokens that the loss needs. They do by default, unless ``waves=1``,
             ``microbatches=1`` or ``trim=False``.
-        fast_dropout: whether dropout on a CPU draws its masks from a faster generator, which torch's seeds. It does by
-            default, unless the options ask for whole batches without skipping.
-        chunk_loss: whether skipping computes a large head and its cross-entropy in chunks of tokens.
-        channels_last: whether convolutions on a CPU get channels-last activations; the default is as for
-            ``fast_dropout``.
-        fast_attention: whether attention on a CPU leaves out hidden keys and skipped queries, and keeps no scores for
-            its backward; the default is as for ``fast_dropout``.
-        fast_products: whether large linear layers use a faster matrix product: in float32 on AMD processors with
-            AVX-512, and in 16 bits on processors without 16-bit units. The default is as for ``fast_dropout``.
-        fast_convolutions: whether channels-last convolutions, normalizations and max pooling on a CPU run in faster
+        fast_dropout: Whether dropout on a CPU draws its masks from a faster generator, which is seeded from torch's
+            generator. It is on by default, unless the options ask for whole batches without skipping.
+        chunk_loss: Whether skipping computes a large output layer and its cross-entropy in chunks of tokens.
+        channels_last: Whether convolutions on a CPU get channels-last activations. It is on by default, unless the
+            options ask for whole batches without skipping.
+        fast_attention: Whether attention on a CPU leaves out masked keys and skipped queries, and saves no scores for
+            its backward. It is on by default, unless the options ask for whole batches without skipping.
+        fast_products: Whether large linear layers use a faster matrix product: in float32 on AMD processors with
+            AVX-512, and in 16 bits on processors without 16-bit units. It is on by default, unless the options ask for
+            whole batches without skipping.
+        fast_convolutions: Whether channels-last convolutions, normalizations and max pooling on a CPU run in faster
             kernels, which keep fewer activations; the default is ``channels_last``.
-        audit: how often a batch is compared with the plain loop before it counts: a number of batches, or ``"auto"``
-            for growing intervals. With either, a batch is also audited if its program or its kind of data is new. None
-            only compares skipping on four samples at the start.
-        split: for batches that do not have one sample per row. ``split(batch)`` returns the number of samples and a
-            function that makes a batch from a list of sample indexes.
-        fused: whether `step` uses the fused kernel of Adam and AdamW where you have set neither ``fused`` nor
+        audit: How often a batch is compared with the plain loop before its gradient is used: a number of batches, or
+            ``"auto"`` for growing intervals. With either, a batch is also audited if it calls new operators or modules,
+            or has a new kind of data. None only compares skipping on four samples at the start.
+        split: A function that splits batches which do not have one sample per row. ``split(batch)`` returns the number
+            of samples and a function that makes a batch from a list of sample indexes.
+        fused: Whether `step` uses the fused kernel of Adam and AdamW where you have set neither ``fused`` nor
             ``foreach``. It does by default, unless ``waves=1``.
-        all_threads: whether a forward or backward that runs alone takes all threads, rather than one wave's share.
-        divide: False keeps batches whole. Under ``"predicted"``, ``accumulate`` must then be a multiple of ``waves``.
-        resync: under ``"neighbour"``, the updates after which a wave averages with its predecessor; None for never.
-        clip_grad_norm: the largest gradient norm in `step`; ``math.inf`` only computes ``step.grad_norm``.
-        autocast: a dtype for the forward, such as ``torch.bfloat16``.
-        grad_scaler: a ``torch.amp.GradScaler`` for fp16.
-        scheduler: a learning-rate scheduler of ``optimizer``, which `step` advances once per update.
-        after_update: called with the model after each update of `step`; under an asynchronous rule, with a replica and
-            possibly on a wave's thread.
-        compile: whether to compile the model's forward.
-        streams: on CUDA, ``"separate"`` gives each wave a stream of its own, in `step_many`, in `backward_many` and
+        all_threads: Whether a forward or backward that runs alone takes all threads, rather than one wave's share.
+        divide: Whether batches may be split. If not, ``update="predicted"`` needs ``accumulate`` to be a multiple of
+            ``waves``.
+        resync: Under ``update="neighbour"``, the number of updates after which a wave averages its weights with the
+            previous wave's. None means never.
+        clip_grad_norm: The norm to which `step` clips the gradient; ``math.inf`` only computes ``step.grad_norm``.
+        autocast: The autocast dtype for the forward, such as ``torch.bfloat16``.
+        grad_scaler: A ``torch.amp.GradScaler`` for fp16.
+        scheduler: A learning-rate scheduler of ``optimizer``, which `step` advances once per update.
+        after_update: Called with the model after each update of `step`. Under an asynchronous rule it gets a replica,
+            and may run on a wave's thread.
+        compile: Whether to compile the model's forward.
+        streams: On CUDA, ``"separate"`` gives each wave a stream of its own, in `step_many`, in `backward_many` and
             under an asynchronous rule.
-        replicate: builds a fresh model, for asynchronous rules on a model that ``copy.deepcopy`` cannot copy.
-        timeout: seconds without progress before a wait raises `NoProgressError`.
-        budget: a bound on memory: bytes such as ``"2GiB"``, ``"auto"`` for what is free, or a multiple of one wave's
+        replicate: Builds a fresh model, for asynchronous rules on a model that ``copy.deepcopy`` cannot copy.
+        timeout: The number of seconds without progress after which a wait raises `NoProgressError`.
+        budget: A bound on memory: bytes such as ``"2GiB"``, ``"auto"`` for what is free, or a multiple of one wave's
             step memory such as ``"1.25x"``.
-        plan: made by `wavelet.plan`, in place of a budget.
-        blocks: the modules at which a forward may wait for memory; by default they are found.
-        exchange: how ranks synchronize: one of `wavelet.exchange`, or a text such as ``"LocalSGD(period=8)"``. The
-            default is `AllReduce` once torch.distributed is initialized, unless DDP or FSDP wraps the model or it is
-            tensor-parallel. Making, flushing and closing the engine then involve all ranks.
+        plan: A memory plan from `wavelet.plan`, to use in place of a budget.
+        blocks: The modules, or their names, at which a forward may wait for memory. By default they are detected.
+        exchange: How ranks synchronize: an object from `wavelet.exchange`, or a string such as
+            ``"LocalSGD(period=8)"``. The default is `AllReduce` once torch.distributed is initialized, unless DDP or
+            FSDP wraps the model or it is tensor-parallel. With an exchange, all ranks must create, flush and close the
+            engine together.
 
     Raises:
-        ValueError: an argument makes no sense; the message says what to do instead.
+        ValueError: An argument is invalid. The message says what to do instead.
     """
 
     def __init__(
@@ -181,7 +187,7 @@ class Wavelet:
 
                 check_torch_allows_waves(rule)
             if is_sharded(model):
-                unknown = {
+                unsupported = {
                     "budget": not in_place and budget,
                     "plan": plan,
                     "compile": compile,
@@ -192,7 +198,7 @@ class Wavelet:
                     from wavelet.engine.asynchronous.validation import check_sharded_replicas
 
                     check_sharded_replicas(model, waves)
-                validation.check_sharded(exchange, unknown)
+                validation.check_sharded(exchange, unsupported)
             elif is_tensor_parallel(model):
                 is_bounded = budget is not None or plan is not None
                 validation.check_tensor_parallel(rule, exchange, grad_scaler, is_bounded=is_bounded)
@@ -245,8 +251,8 @@ class Wavelet:
         asynchronous rule the call may return after the forward, and a later call then raises the error of a backward.
 
         Raises:
-            ValueError: the loss function returned no scalar that requires a gradient.
-            NoProgressError: nothing has moved for ``timeout`` seconds.
+            ValueError: The loss function returned no scalar that requires a gradient.
+            NoProgressError: The engine has made no progress for ``timeout`` seconds.
         """
         return self.runtime.step(batch)
 
@@ -256,23 +262,25 @@ class Wavelet:
         Clipping, the optimizer step and ``zero_grad()`` stay in your loop. With ``grad_scaler`` the gradient is scaled.
 
         Args:
-            batch: what the loss function takes.
-            scale: a factor for the gradient, such as one over the number of accumulated batches. A scalar tensor
+            batch: The batch to pass to the loss function.
+            scale: A factor for the gradient, such as one over the number of accumulated batches. A scalar tensor
                 on a GPU stays there.
-            sync: on several ranks, whether ``.grad`` is then averaged over them. False is like DDP's ``no_sync()``.
+            sync: Whether to average ``.grad`` over the ranks afterwards. False is like DDP's ``no_sync()``.
 
         Raises:
-            ValueError: the update rule is asynchronous.
+            ValueError: The update rule is asynchronous.
         """
         return self.runtime.backward(batch, scale if isinstance(scale, Tensor) else float(scale), sync=sync)
 
     def step_many(self, batches: Iterable[Any]) -> list[Step]:
-        """Do what `step` does for each of ``batches``, and overlap those that belong to one update.
+        """Do what `step` does for each of ``batches``, and overlap the batches that belong to one update.
 
-        The forward of each batch runs beside the backward of the one before it, wherever that is predicted to pay. No
-        batch is split for this, so it serves BatchNorm and contrastive losses. Give it ``accumulate`` batches at once.
-        With ``microbatches=1`` they overlap without that prediction. If a batch raises, the earlier ones have counted,
-        but Ctrl-C undoes all that overlap. An iterator is read to its end before the first batch runs.
+        Each batch's forward overlaps the previous batch's backward, wherever that is predicted to be faster. With
+        ``microbatches=1`` the batches overlap without that prediction. No batch is split for this, so it works with
+        BatchNorm and contrastive losses. Pass ``accumulate`` batches at once.
+
+        If a batch raises, the earlier batches still count, but Ctrl-C undoes all the overlapping batches. An iterator
+        is read to its end before the first batch runs.
         """
         return self.runtime.step_many(validation.listed_batches(batches))
 
@@ -282,12 +290,12 @@ class Wavelet:
         """Add the gradients of all ``batches`` to ``.grad``, and overlap them as `step_many` does.
 
         Args:
-            batches: those that you accumulate for one update.
-            scale: the factor for the gradient of each, such as ``1 / len(batches)``, or a list with one for each.
-            sync: on several ranks, whether ``.grad`` is averaged over them after the last batch.
+            batches: The batches whose gradients you accumulate for one update.
+            scale: The factor for each batch's gradient, such as ``1 / len(batches)``, or a list of one per batch.
+            sync: Whether to average ``.grad`` over the ranks after the last batch.
 
         Raises:
-            ValueError: the update rule is asynchronous, or the list of factors has another length.
+            ValueError: The update rule is asynchronous, or ``scale`` is a list of another length than ``batches``.
         """
         batches = validation.listed_batches(batches)
         scales = list(scale) if isinstance(scale, Sequence) else [scale] * len(batches)
@@ -361,10 +369,10 @@ class Wavelet:
         return cloned(self.runtime.live_state())
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Continue from ``state``, bit for bit. Unless ``update`` was given, the state brings its own rule.
+        """Resume from ``state``, bit for bit. Unless ``update`` was given, the engine adopts the saved update rule.
 
         Raises:
-            ValueError: the state was saved with other ``waves``, ``update`` or ``accumulate``, or for another model.
+            ValueError: The state was saved with other ``waves``, ``update`` or ``accumulate``, or for another model.
         """
         state = upgrade_engine_state(state)
         current = self.update, self.accumulate, self.waves or waves_of(state)
@@ -383,7 +391,7 @@ class Wavelet:
         self.runtime = runtime
 
     def _settings_for(self, state: dict[str, Any]) -> tuple[str, int, int]:
-        """Take from a state the settings that the arguments have left open."""
+        """Return ``(update, accumulate, waves)``, taking from ``state`` whatever the arguments have left open."""
         update, accumulate, waves = self._given
         if state.get("accumulate_argument") == accumulate:
             accumulate = state["accumulate"]
