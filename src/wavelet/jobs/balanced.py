@@ -67,11 +67,11 @@ class BalancedBatches(Sampler[list[int]]):
     def __iter__(self) -> Iterator[list[int]]:
         order = torch.randperm(len(self._costs), generator=torch.Generator().manual_seed(self._seed + self.epoch))
         num_batches = num_ranks() * self._accumulate
-        together = order.split(self._batch_size * num_batches)
-        for update, samples in enumerate(together[: self._num_updates()]):
+        samples_by_update = order.split(self._batch_size * num_batches)
+        for update, samples in enumerate(samples_by_update[: self._num_updates()]):
             falling = sorted(samples.tolist(), key=self._costs.__getitem__, reverse=True)
             batches = self._divide([self._costs[sample] for sample in falling], num_batches)
-            first = own_rank() + update  # the long ones come to each rank in turn
+            first = own_rank() + update  # rotate which rank gets the costliest samples
             for number in range(first, first + num_batches, num_ranks()):
                 yield _for_two_waves([falling[place] for place in batches[number % num_batches]])
 
@@ -98,7 +98,7 @@ def _deal(costs: Sequence[float], num_shares: int) -> list[list[int]]:
 
 def _cut(costs: Sequence[float], num_shares: int) -> list[list[int]]:
     """Cut descending costs into contiguous shares, minimizing the largest product of a share's size and top cost."""
-    too_low, limit = 0.0, len(costs) * costs[0] * (1 + 1e-12)  # more than rounding takes from it
+    too_low, limit = 0.0, len(costs) * costs[0] * (1 + 1e-12)  # a margin for rounding errors
     while too_low < (middle := (too_low + limit) / 2) < limit:
         if _starts(costs, num_shares, middle) is None:
             too_low = middle
@@ -110,7 +110,7 @@ def _cut(costs: Sequence[float], num_shares: int) -> list[list[int]]:
 
 
 def _starts(costs: Sequence[float], num_shares: int, limit: float) -> list[int] | None:
-    """Of shares that cost at most ``limit`` and have at least one each; None if that is impossible."""
+    """Return the start indexes of non-empty shares that each cost at most ``limit``, or None if there are none."""
     starts, start = [], 0
     for num_behind in reversed(range(num_shares)):
         most = int(limit / costs[start])
@@ -124,7 +124,7 @@ def _starts(costs: Sequence[float], num_shares: int, limit: float) -> list[int] 
 def _for_two_waves(falling: list[int]) -> list[int]:
     """Reorder samples of descending cost so that the engine gives each of two waves about the same cost."""
     places = list(map(iter, shared_out(len(falling), 2)))
-    turns = (1, 0, 0, 1) if len(falling) % 4 == 3 else (0, 1, 1, 0)  # who has one more has the cheaper ones
+    turns = (1, 0, 0, 1) if len(falling) % 4 == 3 else (0, 1, 1, 0)  # the larger wave gets cheaper samples
     order = [0] * len(falling)
     for number, sample in enumerate(falling):
         order[next(places[turns[number % 4]])] = sample

@@ -1,4 +1,4 @@
-"""The built-in jobs' loaders: random batches for training, a list in order for validation."""
+"""Data loaders of the built-in jobs: random batches for training, and ordered batches for validation."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ Batch = TypeVar("Batch")
 
 
 class RandomBatches(Generic[Batch]):
-    """Batches of samples drawn with replacement from PyTorch's global generator, one draw a batch.
+    """A loader that samples with replacement from PyTorch's global generator, with one draw per batch.
 
-    With replacement, because then a loader has hardly any state of its own: with the generator and `state_dict`, which
-    counts the batches of the pass, a run that is continued sees the very batches that it would have seen. A pass has as
-    many batches as the samples fill.
+    Sampling with replacement needs hardly any state. The generator's state and `state_dict`, which counts the epoch's
+    batches, let a resumed run see exactly the batches of an uninterrupted run. An epoch has as many batches as the
+    samples would fill.
 
     When torch.distributed is initialised, rank r of w draws from the samples r, r + w, r + 2w, …: whatever the ranks'
     generators do, no two ranks share a sample, and all have equally many batches.
 
     Args:
-        num_samples: number of samples in the data, over all ranks.
-        batch_size: samples in one batch of one rank.
-        gather: makes the batch from the samples' numbers, an int64 tensor of shape ``(batch_size,)``.
+        num_samples: The size of the dataset, over all ranks.
+        batch_size: The batch size per rank.
+        gather: Builds a batch from sample indexes, given as an int64 tensor of shape ``(batch_size,)``.
 
     Raises:
         ValueError: `batch_size` is below 1 or above the number of samples of one rank.
@@ -51,11 +51,11 @@ class RandomBatches(Generic[Batch]):
         return self._rest_of_pass(self._num_handed_out)
 
     def state_dict(self) -> dict[str, int]:
-        """How many batches the pass that began last has handed out."""
+        """Return how many batches the current epoch has yielded."""
         return {"num_batches": self._num_handed_out}
 
     def load_state_dict(self, state: dict[str, int]) -> None:
-        """Let the next pass be the rest of the one that was saved."""
+        """Make the next iteration yield the rest of the saved epoch."""
         self._num_handed_out = self._first = state["num_batches"]
 
     def _rest_of_pass(self, first: int) -> Iterator[Batch]:
@@ -77,10 +77,10 @@ def _is_distributed() -> bool:
 
 
 def own_rank() -> int:
-    """This process's number; 0 where torch.distributed is not initialised."""
+    """Return this process's rank, or 0 if torch.distributed is not initialised."""
     return dist.get_rank() if _is_distributed() else 0
 
 
 def num_ranks() -> int:
-    """How many ranks train; 1 where torch.distributed is not initialised."""
+    """Return the world size, or 1 if torch.distributed is not initialised."""
     return dist.get_world_size() if _is_distributed() else 1

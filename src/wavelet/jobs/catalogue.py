@@ -1,4 +1,4 @@
-"""The names of the built-in jobs, and what kind of job a name means. Nothing here needs torch."""
+"""Lists the built-in jobs, and tells their names from those of files and models. It does not import torch."""
 
 from __future__ import annotations
 
@@ -25,13 +25,16 @@ def names() -> tuple[str, ...]:
 
 
 def describe(name: str) -> str:
-    """What the built-in job `name` trains on what, in one line."""
+    """Return a one-line description of a built-in job's model and data."""
     return _DESCRIPTIONS[name]
 
 
 @dataclass(frozen=True)
 class Entry:
-    """A named job. `steps` is the number of batches in a benchmark round, enough for a second or more on two cores."""
+    """A named job on a pretrained model. `what` describes the job, and `file` is the name of its data file.
+
+    `steps` is the number of batches in a benchmark round, enough for a second or more on two cores.
+    """
 
     what: str
     model: str
@@ -100,7 +103,7 @@ IN_MEAN = (
 BENCHMARK = (*IN_MEAN, "completion", "dinov2")
 LONG = ("documents", "retrieval", "document-lm", "chat")
 SUITES = {"pretrained": BENCHMARK, "long": LONG}
-"""The names that ``wavelet bench`` takes for several jobs."""
+"""Named groups of jobs for ``wavelet bench``."""
 
 
 def is_named_job(spec: str, settings: FineTuning | None) -> bool:

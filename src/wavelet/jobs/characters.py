@@ -1,4 +1,4 @@
-"""The jobs char-lstm and char-gpt guess the next character in the sources of Python's own standard library."""
+"""The built-in jobs char-lstm and char-gpt: character-level language models of Python's standard library."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from wavelet.jobs.batches import RandomBatches, ordered_batches
 from wavelet.jobs.job import Job, set_seeds
 
 TextBatch: TypeAlias = tuple[Tensor, Tensor]
-"""Characters and, for each, the one that follows: two int64 tensors of shape ``(batch, length)``."""
+"""Input characters and their next-character targets: two int64 tensors of shape ``(batch, length)``."""
 
 NUM_CHARACTERS = 96
 """The newline is 0, the printable ASCII characters follow from 1 (space); everything else becomes a space."""
@@ -27,7 +27,7 @@ _VALIDATION_SHARE = 0.1
 
 
 class Text(NamedTuple):
-    """Numbered characters as uint8 tensors of one dimension; validation is what follows the training part."""
+    """A corpus of character ids in 1-D uint8 tensors. The validation part is the end of the corpus."""
 
     train: Tensor
     validation: Tensor
@@ -49,7 +49,7 @@ def standard_library_text() -> Text:
     """The first 4 million characters of the standard library's top-level sources, sorted by file name.
 
     Raises:
-        ValueError: this Python comes without its sources.
+        ValueError: This Python comes without its sources.
     """
     return _read(Path(sysconfig.get_paths()["stdlib"]))
 
@@ -78,7 +78,7 @@ def _table() -> bytes:
 
 
 def _windows(text: Tensor, length: int) -> Tensor:
-    """A view of shape ``(windows, length + 1)``; neighbours share one character, never a target."""
+    """Return a view of shape ``(windows, length + 1)``. Adjacent windows share one character, but no target."""
     return text.unfold(0, length + 1, length)
 
 
@@ -106,7 +106,7 @@ class CharLSTM(nn.Module):
 
 
 def char_lstm(*, seed: int = 0, batch_size: int = 16) -> Job:
-    """Windows of 128 characters, Adam, gradients clipped at norm 1."""
+    """Build the job char-lstm: windows of 128 characters, Adam, and gradients clipped at norm 1."""
     set_seeds(seed)
     text = standard_library_text()
     model = CharLSTM()
@@ -189,7 +189,7 @@ class CharGPT(nn.Module):
 
 
 def char_gpt(*, seed: int = 0, batch_size: int = 8) -> Job:
-    """Windows of 64 characters, dropout 0.1, AdamW with weight decay on matrices only."""
+    """Build the job char-gpt: windows of 64 characters, dropout 0.1, and AdamW that decays only matrices."""
     set_seeds(seed)
     text = standard_library_text()
     model = CharGPT()

@@ -30,7 +30,7 @@ from wavelet.jobs.data.wrapped import RowsIn, check_not_wrapped
 
 @contextmanager
 def _without_collections() -> Iterator[None]:
-    """Records form no cycles, and the collector's passes over them would make large files slower per line."""
+    """Pause the garbage collector. Records form no cycles, and its passes make large files slower per line."""
     was_enabled = gc.isenabled()
     gc.disable()
     try:
@@ -62,20 +62,21 @@ def read_examples(
     """Read data files, whose suffixes give their formats. Columns that are not named are recognized by their names.
 
     Args:
-        path: one or several files, folders or patterns.
+        path: One or several files, folders or patterns.
         task: ``"classification"``, ``"regression"`` or ``"lm"``; None decides by the columns.
-        reasoning_column: the column or message field to train on before each answer.
-        templates: in place of the columns for the roles ``text``, ``pair``, ``label``, ``answer`` and ``system``.
-        ignore_columns: columns and message fields to treat as if they were not there.
-        drop_rows: conditions of the form ``COLUMN=VALUE``. A row that meets one is left out.
-        rows_in: the key of the list of rows inside a JSON object, or several keys joined by dots.
-        paragraphs: whether blank lines divide plain text into examples.
-        held_out: the validation data, which is not read as part of a folder or a pattern.
-        classes: the labels that are allowed; None allows any.
-        like: the training examples, whose task and classes these must have.
+        reasoning_column: The column or message field to train on before each answer.
+        templates: Templates to use in place of columns, by role: ``text``, ``pair``, ``label``, ``answer`` or
+            ``system``.
+        ignore_columns: Columns and message fields to treat as if they were not there.
+        drop_rows: Conditions of the form ``COLUMN=VALUE``. A row that meets one is left out.
+        rows_in: The key of the list of rows inside a JSON object, or several keys joined by dots.
+        paragraphs: Whether blank lines divide plain text into examples.
+        held_out: The paths of the validation data, which are excluded from folders and patterns.
+        classes: The labels that are allowed; None allows any.
+        like: When reading validation data, the training examples whose task and classes it must match.
 
     Raises:
-        ValueError: the data is unreadable, malformed or ambiguous. The message names the file and the line.
+        ValueError: The data is unreadable, malformed or ambiguous. The message names the file and the line.
     """
     sources = [path] if isinstance(path, Path) else list(path)
     if like:
@@ -114,7 +115,7 @@ def read_examples(
     except ValueError as error:
         raise ValueError("\n".join(map(printable, str(error).split("\n")))) from error
     except MemoryError:
-        pass  # its traceback holds all that was read, so the message is made once that is freed
+        pass  # the traceback holds all the data read so far, so build the message after it is freed
     raise ValueError(
         f"{printable(request.source)}: the memory ran out while reading it, which takes about ten times its "
         "uncompressed size. Train on a part of it, allow more memory, or stream it from a job file."
@@ -122,11 +123,15 @@ def read_examples(
 
 
 def _read(files: list[Path], sources: list[Path], request: DataRequest) -> Examples:
-    """If the `sources` list the files one by one, their folders mean nothing."""
+    """Read the examples in `files`. Folder names can be classes, unless `sources` lists the files one by one."""
     named = Columns(*(None if isinstance(name, TemplateName) else name for name in request.asked))
-    of_templates = [names for template in request.templates for names in template.needed_columns()]
+    template_columns = [names for template in request.templates for names in template.needed_columns()]
     wanted = Wanted(
-        named, of_templates, whole_lines=request.task == "lm", rows_in=request.rows_in, paragraphs=request.paragraphs
+        named,
+        template_columns,
+        whole_lines=request.task == "lm",
+        rows_in=request.rows_in,
+        paragraphs=request.paragraphs,
     )
     contents = None
     try:
@@ -145,7 +150,7 @@ def _read(files: list[Path], sources: list[Path], request: DataRequest) -> Examp
 
 @contextmanager
 def _offering_rows_in(contents: FileContents, request: DataRequest) -> Iterator[None]:
-    """If each file is one object that cannot be read as an example, the true cause may be that it wraps the rows."""
+    """Suggest ``--rows-in`` if reading fails and each file is a single JSON object that seems to wrap the rows."""
     try:
         yield
     except ValueError:
@@ -158,14 +163,14 @@ def _examples(contents: FileContents, request: DataRequest) -> Examples:
     if not contents.records:
         raise ValueError("it has no examples")
     rows = RowSelection(contents.records, request.source)
-    is_all_data = not (request.held_out or request.like)  # otherwise a condition may be meant for the other part
+    is_all_data = not (request.held_out or request.like)  # otherwise a condition may match only in the other split
     for condition in request.conditions:
         rows.drop(condition, must_match=is_all_data)
     all_columns = columns_of(contents.records)
     request = _with_fields_as_templates(request, all_columns)
     in_templates = _fill_templates(rows.records, contents, request) & set(all_columns)
     taken = {*request.ignored, *in_templates} - {*request.asked.names(), request.system}
-    present = [*(name for name in all_columns if name not in taken), *(each.name for each in request.templates)]
+    present = [*(name for name in all_columns if name not in taken), *(template.name for template in request.templates)]
     image_column = None if request.asked.text else image_tables.image_column(rows.records, present)
     if image_column:
         request = replace(request, asked=request.asked._replace(text=image_column))
@@ -203,7 +208,7 @@ def _examples(contents: FileContents, request: DataRequest) -> Examples:
 
 
 def _with_fields_as_templates(request: DataRequest, columns: Collection[str]) -> DataRequest:
-    """An option for a column may name the field of an object, as in ``--text-column translation.en``."""
+    """Turn column options that name a nested field, such as ``--text-column translation.en``, into templates."""
     for role, name in request.asked._asdict().items():
         if name and not isinstance(name, TemplateName) and name not in columns and name.partition(".")[0] in columns:
             template = Template(f"{{{name!s}}}", f"--{role}-column")
@@ -213,7 +218,7 @@ def _with_fields_as_templates(request: DataRequest, columns: Collection[str]) ->
 
 
 def _fill_templates(records: Sequence[Record], contents: FileContents, request: DataRequest) -> set[str]:
-    """Add a column for each template, and return the names that the columns which they read could have."""
+    """Add a column for each template, and return every column name that the templates could refer to."""
     for template in request.templates:
         try:
             template.fill(records, contents.class_names, request.source)
@@ -223,7 +228,7 @@ def _fill_templates(records: Sequence[Record], contents: FileContents, request: 
 
 
 def _unpack_cells(records: Sequence[Record], columns: Columns, *, has_chats: bool) -> None:
-    """Read chats that a table holds as strings, and take a label or an answer out of a list that holds only it."""
+    """Parse chats that are stored as strings, and unwrap labels and answers from one-element lists, in place."""
     if has_chats and columns.text:
         for _, values in records:
             values[columns.text] = parsed_cell(values.get(columns.text))
@@ -239,7 +244,7 @@ def _choose(records: Sequence[Record], present: Sequence[str], request: DataRequ
     if request.system and request.system not in present:
         raise ValueError(f"no column is named {request.system}: correct --system")
     present = [name for name in present if name != request.system]
-    in_file: dict[str | None, str] = {column: column for column in present}  # these remember their spelling
+    in_file: dict[str | None, str] = {column: column for column in present}  # the values keep the file's spelling
     if both := [in_file.get(name, name) for name in (*asked, request.reasoning) if name and name in request.ignored]:
         raise ValueError(f"the column {both[0]} is both used and ignored: leave out one of its options")
     if like and like.columns.text and set(like.columns.names()) <= set(present):
@@ -316,7 +321,7 @@ def _texts(records: Sequence[Record], columns: Columns, contents: FileContents, 
 
 
 def _class_names(labels: Sequence[str], stored: Sequence[str], like: Examples | None) -> Sequence[str]:
-    """The names for these labels, if they are class numbers. Validation data follows the training data in that."""
+    """Return the class names if the labels are class ids. Validation labels are named like the training labels."""
     if len(set(stored)) < len(stored):  # two classes of one name must stay apart
         return ()
     if like is None or (stored and like.class_names):

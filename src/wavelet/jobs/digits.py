@@ -1,4 +1,4 @@
-"""The jobs digits-cnn, digits-mobile and mlp-small-ops recognise scikit-learn's 1797 handwritten digits.
+"""The built-in jobs digits-cnn, digits-mobile and mlp-small-ops classify scikit-learn's 1797 handwritten digits.
 
 The images are enlarged and shifted at random.
 """
@@ -27,7 +27,7 @@ _VALIDATION_BATCH = 60
 def digit_batches(size: int, batch_size: int) -> tuple[RandomBatches[DigitBatch], list[DigitBatch]]:
     """A loader of randomly shifted images (by at most an eighth of `size`), and the validation batches, unshifted.
 
-    The last 360 digits, written by other people than the first, are the validation data.
+    The last 360 digits are the validation data. They come from different writers than the first digits.
 
     Raises:
         ValueError: `batch_size` is out of range.
@@ -54,12 +54,13 @@ def digit_batches(size: int, batch_size: int) -> tuple[RandomBatches[DigitBatch]
 
 
 class StagedNetwork(nn.Module):
-    """Images ``(batch, 1, size, size)`` → logits ``(batch, 10)``, in three stages that halve the image.
+    """A CNN from images ``(batch, 1, size, size)`` to logits ``(batch, 10)``. Its stages 2 and 3 halve the image.
 
     Args:
-        block: ``block(channels, width, stride)``, ``(batch, channels, h, w)`` → ``(batch, width, h/stride, w/stride)``.
-        channels: of the first stage; each stage has twice as many as the one before.
-        activation: of the first layer.
+        block: ``block(channels, width, stride)`` builds a module that maps ``(batch, channels, h, w)`` to ``(batch,
+            width, h/stride, w/stride)``.
+        channels: The number of channels in the first of the three stages. Each later stage doubles it.
+        activation: The activation after the first convolution.
     """
 
     def __init__(self, block: Callable[[int, int, int], nn.Module], channels: int, activation: nn.Module) -> None:
@@ -80,7 +81,7 @@ class StagedNetwork(nn.Module):
 def digit_job(
     name: str, make_model: Callable[[], nn.Module], size: int, *, seed: int, batch_size: int, **options: Any
 ) -> Job:
-    """A model that learns to recognise digits of ``size``; ``options`` are those of its SGD."""
+    """Build a job that classifies digits resized to ``size`` × ``size``. ``options`` go to `torch.optim.SGD`."""
     set_seeds(seed)
     loader, validation = digit_batches(size, batch_size)
     model = make_model()
@@ -95,7 +96,7 @@ def digit_loss(model: nn.Module, batch: DigitBatch) -> Tensor:
 
 
 def digit_metric(model: nn.Module, batch: DigitBatch) -> Tensor:
-    """Share of digits recognised, 0 to 1."""
+    """Return the accuracy on a batch, from 0 to 1."""
     images, labels = batch
     guesses: Tensor = model(images).argmax(1)
     return guesses.eq(labels).float().mean()
@@ -113,7 +114,7 @@ def _load() -> DigitBatch:
 
 
 class Residual(nn.Module):
-    """Two 3×3 convolutions beside a shortcut, ``(batch, channels, h, w)`` → ``(batch, width, h/stride, w/stride)``."""
+    """ResNet's basic block, ``(batch, channels, h, w)`` → ``(batch, width, h/stride, w/stride)``."""
 
     def __init__(self, channels: int, width: int, stride: int) -> None:
         super().__init__()
@@ -133,14 +134,14 @@ class Residual(nn.Module):
 
 
 def digits_cnn(*, seed: int = 0, batch_size: int = 16) -> Job:
-    """Digits enlarged to 16×16, SGD with Nesterov momentum and weight decay."""
+    """Build the job digits-cnn: digits enlarged to 16×16, and SGD with Nesterov momentum and weight decay."""
     options = {"lr": 0.02, "momentum": 0.9, "weight_decay": 5e-4, "nesterov": True}
     make_model = partial(StagedNetwork, Residual, 24, nn.ReLU())
     return digit_job("digits-cnn", make_model, 16, seed=seed, batch_size=batch_size, **options)
 
 
 class SqueezeExcite(nn.Module):
-    """Scales each channel by what the whole image says of it, ``(batch, channels, h, w)`` → the same."""
+    """Scales each channel of ``(batch, channels, h, w)`` by a gate that is computed from the pooled image."""
 
     def __init__(self, channels: int) -> None:
         super().__init__()
@@ -158,9 +159,9 @@ class SqueezeExcite(nn.Module):
 
 
 class InvertedResidual(nn.Module):
-    """Widen, convolve each channel alone, narrow, ``(batch, channels, h, w)`` → ``(batch, width, h/stride, w/stride)``.
+    """MobileNet's block, ``(batch, channels, h, w)`` → ``(batch, width, h/stride, w/stride)``.
 
-    Beside an identity where input and output have one shape.
+    It expands, convolves depthwise and projects. It has a skip connection if input and output have the same shape.
     """
 
     def __init__(self, channels: int, width: int, stride: int) -> None:
@@ -185,7 +186,7 @@ class InvertedResidual(nn.Module):
 
 
 def digits_mobile(*, seed: int = 0, batch_size: int = 16) -> Job:
-    """Digits enlarged to 16×16, SGD with momentum and weight decay."""
+    """Build the job digits-mobile: digits enlarged to 16×16, and SGD with momentum and weight decay."""
     options = {"lr": 0.03, "momentum": 0.9, "weight_decay": 5e-4}
     make_model = partial(StagedNetwork, InvertedResidual, 16, nn.Hardswish())
     return digit_job("digits-mobile", make_model, 16, seed=seed, batch_size=batch_size, **options)
@@ -195,7 +196,7 @@ _SMALL = 8
 
 
 class GatedBlock(nn.Module):
-    """A gated layer beside an identity, ``(batch, width)`` → the same."""
+    """A gated layer with a skip connection, ``(batch, width)`` → the same."""
 
     def __init__(self, width: int) -> None:
         super().__init__()
@@ -227,5 +228,5 @@ class SmallOpsMLP(nn.Module):
 
 
 def mlp_small_ops(*, seed: int = 0, batch_size: int = 32) -> Job:
-    """Digits at their own 8×8, plain SGD."""
+    """Build the job mlp-small-ops: digits at their original 8×8, and plain SGD."""
     return digit_job("mlp-small-ops", SmallOpsMLP, _SMALL, seed=seed, batch_size=batch_size, lr=0.2)

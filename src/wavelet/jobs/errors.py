@@ -2,4 +2,4 @@
 
 
 class JobFileError(RuntimeError):
-    """The user's job file raised an exception, which is this one's ``__cause__``."""
+    """The user's job file raised an exception, which is kept as ``__cause__``."""

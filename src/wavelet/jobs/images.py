@@ -1,4 +1,4 @@
-"""A job that fine-tunes a Hugging Face model to classify images. Each is read from its file when its batch is due."""
+"""A job that fine-tunes a Hugging Face model to classify images, which are read from disk batch by batch."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from wavelet.jobs.pretrained import (
 from wavelet.jobs.settings import FineTuning, TrainingData, held_out_from
 
 _BATCH_SIZE = 16
-"""ResNet-50 then takes about 1.5 GB for its activations."""
+"""At this batch size, ResNet-50's activations take about 1.5 GB."""
 _LEARNING_RATE = 2e-4
 _TRIAL_SIZES = (96, 64), (64, 128)
 
 
 class _Images(Dataset[dict[str, Any]]):
-    """Files with the numbers of their classes, as the model's own processor prepares them."""
+    """A dataset of image paths with class ids. It loads each image and applies the model's image processor."""
 
     def __init__(self, samples: list[tuple[str, int]], processor: Any) -> None:
         self._samples = samples
@@ -49,7 +49,7 @@ def image_job(
     """Fine-tune the model `source` on shuffled batches, without augmentation.
 
     Raises:
-        ValueError: the model cannot be loaded, or does not suit the images.
+        ValueError: The model cannot be loaded, or does not suit the images.
         ImportError: transformers is not installed.
     """
     config = configuration(source, data.examples, settings)

@@ -136,7 +136,7 @@ Metric: TypeAlias = Callable[[nn.Module, Any], Tensor]
 
 
 class Evaluation(NamedTuple):
-    """What the validation data say about a model; no accuracy without a metric."""
+    """A model's mean loss and accuracy on the validation data. The accuracy is None if there is no metric."""
 
     loss: float
     accuracy: float | None
@@ -153,16 +153,16 @@ def evaluate(
 ) -> Evaluation:
     """Mean of `loss` and `metric` over one pass of `batches`, without gradients.
 
-    A batch weighs `weigh(batch)`, by default the length of its first tensor, so a short last one counts for what it
-    holds. The model runs in eval mode; its modes and all random states are afterwards as they were before.
+    Each batch is weighted by `weigh(batch)`, by default the length of its first tensor, so that a short last batch
+    counts less. The model runs in eval mode, and its modes and all random states are restored afterwards.
 
     Raises:
-        ValueError: there is no batch.
+        ValueError: There is no batch.
     """
     device = next((parameter.device for parameter in model.parameters()), torch.device("cpu"))
     weights, losses, accuracies = [], [], []
     with kept_random_state(), _eval_mode(model), torch.no_grad():
-        for batch in (move(each, device) for each in batches):
+        for batch in (move(loaded, device) for loaded in batches):
             with autocasting(device, autocast):
                 outcome = loss(model, batch)
                 if metric is not None:
@@ -195,7 +195,7 @@ def _mean(values: list[float], weights: list[int]) -> float:
 
 
 def check_seed(seed: int) -> None:
-    """Refuse a seed that some generator would not take.
+    """Check that the generators of PyTorch, NumPy and Python all accept `seed`.
 
     Raises:
         ValueError: `seed` is not a whole number from 0 to 2**32 - 1 (NumPy's range).
@@ -208,7 +208,7 @@ def set_seeds(seed: int) -> None:
     """Set PyTorch's, NumPy's and Python's global generators to `seed`.
 
     Raises:
-        ValueError: see `check_seed`.
+        ValueError: `seed` is not a whole number from 0 to 2**32 - 1.
     """
     check_seed(seed)
     torch.manual_seed(seed)
@@ -218,7 +218,7 @@ def set_seeds(seed: int) -> None:
 
 @contextmanager
 def kept_random_state() -> Iterator[None]:
-    """Whatever is drawn inside, the global generators are afterwards as they were before."""
+    """Restore the states of the global random generators, including CUDA's, on exit."""
     state = RandomState()
     cuda = torch.cuda.get_rng_state_all() if torch.cuda.is_initialized() else []
     try:

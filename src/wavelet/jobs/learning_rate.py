@@ -16,9 +16,9 @@ class RateSchedule:
     """Rises linearly from 0 to the full learning rate, and then stays there or falls to 0.
 
     Args:
-        shape: ``"constant"``, ``"linear"`` or ``"cosine"``, after the warm-up.
-        num_warmup: the updates of the warm-up.
-        num_updates: those of the whole run; only a constant rate can do without.
+        shape: The curve after the warm-up: ``"constant"``, ``"linear"`` or ``"cosine"``.
+        num_warmup: The number of warm-up updates.
+        num_updates: The number of updates in the whole run. It may be None only for a constant rate.
     """
 
     shape: str
@@ -26,7 +26,7 @@ class RateSchedule:
     num_updates: int | None
 
     def factor(self, num_done: int) -> float:
-        """The share of the full rate that the next update uses."""
+        """Return the fraction of the full learning rate to use after `num_done` updates."""
         if num_done < self.num_warmup:
             return num_done / self.num_warmup
         if self.shape == "constant":
@@ -51,7 +51,7 @@ def full_rate(job: Job) -> float:
 
 
 def set_full_rate(job: Job, rate: float) -> None:
-    """Change the learning rate of all groups. The job has no scheduler, or that of a `RateSchedule`."""
+    """Change the base learning rate of all groups. The job's scheduler, if any, must come from a `RateSchedule`."""
     scheduler = job.scheduler
     for index, group in enumerate(job.optimizer.param_groups):
         if isinstance(scheduler, LambdaLR):

@@ -46,20 +46,20 @@ def load(
     would run it, with its folder first on ``sys.path``; the folder stays there, so that later imports work too.
 
     Args:
-        spec: a built-in job, ``path.py`` (its function ``job``) or ``path.py:function``; with `fine_tuning`, the
+        spec: A built-in job, ``path.py`` (its function ``job``) or ``path.py:function``; with `fine_tuning`, the
             name or folder of a Hugging Face model.
 
     Keyword Args:
-        seed: 0 to 2**32 - 1; handed to the function if it takes ``seed``, and the job's `Job.seed` in any case.
-        batch_size: samples in one batch of one rank, for a function that takes ``batch_size``; None: the job's own.
-        device: where to move the model and the optimizer's state; ``"cpu"`` leaves them where the job has put them.
-        fine_tuning: the data and settings for a pretrained model.
-        data: what ``fine_tuning.read_data()`` has returned, so that it is not read again.
+        seed: A seed from 0 to 2**32 - 1. It becomes `Job.seed`, and is passed to a job function that takes ``seed``.
+        batch_size: The batch size per rank, for a job function that takes ``batch_size``. None keeps the job's default.
+        device: Where to move the model and the optimizer's state; ``"cpu"`` leaves them where the job has put them.
+        fine_tuning: The data and settings for a pretrained model.
+        data: The result of ``fine_tuning.read_data()``, if the caller has already read the data.
 
     Raises:
-        ValueError: no such job, file or function; a function that takes or returns something else; an argument out
-            of range.
-        JobFileError: the job file raised an exception.
+        ValueError: The job, file or function does not exist, the function has the wrong signature or does not return a
+            `Job`, or an argument is out of range.
+        JobFileError: The job file raised an exception.
     """
     if batch_size is not None and (not isinstance(batch_size, int) or isinstance(batch_size, bool) or batch_size < 1):
         raise ValueError(f"batch_size={batch_size!r} is not possible: give a whole number from 1.")
@@ -105,7 +105,7 @@ def _on(device: str, job: Job) -> Job:
     if device != "cpu":
         job.model.to(device)
         if job.optimizer.state:
-            job.optimizer.load_state_dict(job.optimizer.state_dict())  # which takes it to the parameters' device
+            job.optimizer.load_state_dict(job.optimizer.state_dict())  # moves the state to the parameters' device
     return job
 
 

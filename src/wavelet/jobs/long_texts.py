@@ -1,6 +1,6 @@
 """Benchmark jobs on texts of hundreds of tokens, in which attention is a large part of a step.
 
-Each text joins a random number of questions with their answers, so the lengths in a batch differ as users' do.
+Each text joins a random number of questions with their answers, so the lengths in a batch vary, as in real data.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from wavelet.jobs.pretrained import FineTuning, classification_loss, load_model,
 from wavelet.jobs.tokens import IGNORED
 
 _MOST_FOR_ENCODER, _MOST_FOR_DECODER = 3, 4
-"""Problems in one text. A problem of GSM8K has about 170 tokens, so few texts exceed 512 and 1,024 tokens."""
+"""The most problems in one text. A GSM8K problem has about 170 tokens, so few texts exceed 512 and 1,024 tokens."""
 _PASSAGE_LENGTH = 384
 """Retrieval models commonly truncate their passages here."""
 
@@ -53,7 +53,7 @@ class _Texts:
 
 
 def documents_job(source: str, examples: Examples, settings: FineTuning, seed: int, batch_size: int | None) -> Job:
-    """Classify documents. Their two classes mean nothing, which does not change the work."""
+    """Classify documents into two classes. The labels are arbitrary, which does not change the cost of a step."""
     texts = _Texts(source, examples, settings)
 
     def gather(indexes: Tensor) -> Batch:

@@ -20,20 +20,20 @@ if TYPE_CHECKING:
     from wavelet.jobs.job import Job
 
 ReadLoss = Callable[[], float]
-"""Gives the loss of one batch; may wait for it."""
+"""Returns the loss of one batch, and waits for the batch if necessary."""
 
 
 class Loop(Protocol):
     """Trains batches one by one. As a context manager it stops all threads on leaving."""
 
     def step(self, batch: Any) -> ReadLoss:
-        """Train one batch, or hand it on."""
+        """Train on one batch, or queue it. Return a function that reads the batch's loss."""
 
     def drain(self) -> None:
-        """Return when everything handed in is done."""
+        """Wait until all submitted batches are done."""
 
     def flush(self) -> None:
-        """Drain, and apply what an incomplete accumulation has."""
+        """Drain, and update the weights with any partly accumulated gradient."""
 
     def __enter__(self) -> Loop: ...
 
@@ -46,10 +46,10 @@ class PlainLoop:
     """The ordinary loop: forward, backward, update.
 
     Args:
-        model: a wrapper of the job's model to call instead of it.
-        accumulate: batches for one update, which uses the mean of their gradients.
-        compile: compile the model as a whole.
-        grad_scaler: for float16.
+        model: A wrapper, such as DDP, to call in place of the job's model.
+        accumulate: The number of batches per update, whose gradients are averaged.
+        compile: Whether to apply ``torch.compile`` to the whole model.
+        grad_scaler: The gradient scaler for float16 training.
     """
 
     def __init__(
@@ -115,13 +115,13 @@ class PlainLoop:
 
 
 class WavesLoop:
-    """Wavelet's engine on a job. Where the batches of an update may overlap, they wait for its last one.
+    """Trains a job with Wavelet's engine. Batches that may overlap are queued until their update's last one comes.
 
     Args:
-        options: of `wavelet.Wavelet`: waves, update, accumulate, resync, compile, budget.
+        options: Keyword arguments for `wavelet.Wavelet`, such as ``waves``, ``update``, ``accumulate`` or ``budget``.
 
     Raises:
-        ValueError: the engine refuses the options or the job.
+        ValueError: The engine refuses the options or the job.
     """
 
     def __init__(self, job: Job, **options: Any) -> None:
@@ -135,7 +135,7 @@ class WavesLoop:
             **options,
         )
         self._waiting: list[Any] = []
-        self._steps: list[Step] = []  # which those will get
+        self._steps: list[Step] = []  # submit() fills this list with the results of the waiting batches
 
     def step(self, batch: Any) -> ReadLoss:
         engine = self.engine
@@ -155,7 +155,7 @@ class WavesLoop:
         return read_loss
 
     def submit(self) -> None:
-        """Give the engine the batches that wait."""
+        """Run the queued batches through ``engine.step_many``."""
         if self._waiting:
             waiting, steps, self._waiting, self._steps = self._waiting, self._steps, [], []
             steps += self.engine.step_many(waiting)
@@ -193,8 +193,8 @@ def drive(
     """Train `steps` batches (None: all that `source` has), drain, and return their number.
 
     Args:
-        behind: read a loss only when this many later batches have been handed in, so that no wave is waited for.
-        on_loss: called in order with the number of batches whose loss has been read, and the loss.
+        behind: How many later batches to submit before reading a batch's loss, so that reading waits for no wave.
+        on_loss: Called for each batch in order, with the number of losses read so far and the batch's loss.
     """
     unread: deque[ReadLoss] = deque()
     done = read = 0
@@ -212,5 +212,5 @@ def drive(
 
 
 def warmup_batches(waves: int) -> int:
-    """Return the batches to train before the clock starts: equally many for each wave, and past its first steps."""
+    """Return the number of untimed warm-up batches: equally many per wave, and enough to pass its first steps."""
     return waves * (2 + math.ceil(2 / waves))

@@ -41,7 +41,7 @@ def with_lora(
 
 
 def _target_modules(model: nn.Module, targets: Sequence[str]) -> str | list[str]:
-    """PEFT would pass over a misspelled name as long as another one matches."""
+    """Validate the LoRA targets, since PEFT ignores a misspelled name as long as another name matches."""
     if _ALL_LINEAR in targets:
         return _ALL_LINEAR
     matrices = [name.removesuffix(".weight") for name, weight in model.named_parameters() if weight.dim() == 2]

@@ -1,4 +1,4 @@
-"""What the validation data say about a job's model, with macro F1 for a pretrained classifier."""
+"""Computes a job's validation metrics: loss, accuracy and, for a pretrained classifier, macro F1."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _Function = Callable[[nn.Module, Any], Any]
 
 
 class Metrics(NamedTuple):
-    """The fields are those of a validation in the JSON of ``wavelet train``."""
+    """The result of one validation. The field names are also keys in the JSON output of ``wavelet train``."""
 
     loss: float
     accuracy: float | None
@@ -33,7 +33,7 @@ class Validator:
 
     Args:
         job: The job, whose model may go on training between two validations.
-        options: The arguments of the engine, whose switches hold for the evaluation too. None is the plain loop.
+        options: The engine's keyword arguments, whose switches also apply to evaluation. None means the plain loop.
     """
 
     def __init__(self, job: Job, options: Mapping[str, Any] | None) -> None:
@@ -41,8 +41,8 @@ class Validator:
             if options is None:
                 return function
             evaluation = EvaluationRuntime(job.model, Tuning.for_evaluation(options))
-            of_batch, code = partial(function, job.model), UserCode.of(function)
-            return lambda _, batch: evaluation.run(batch, of_batch, code, partial(of_batch, batch))
+            run_batch, code = partial(function, job.model), UserCode.of(function)
+            return lambda _, batch: evaluation.run(batch, run_batch, code, partial(run_batch, batch))
 
         self._job = job
         self._loss = optimized(job.loss)
@@ -50,7 +50,7 @@ class Validator:
         self._classify = optimized(_loss_and_predictions)
 
     def metrics(self, batches: Iterable[Any]) -> Metrics:
-        """Go through the validation data once."""
+        """Compute the metrics in one pass over the validation batches."""
         job = self._job
         if not (isinstance(job, PretrainedJob) and job.classes):
             return Metrics(*replace(job, loss=self._loss, metric=self._metric, validation=batches).evaluate())
@@ -72,7 +72,7 @@ def _loss_and_predictions(model: nn.Module, batch: dict[str, Tensor]) -> tuple[T
 
 
 def macro_f1(outcomes: Counter[tuple[int, int]]) -> float:
-    """Return the mean F1 of the classes that occur, given how often each pair of a label and a prediction does."""
+    """Return the mean F1 over the classes that occur. `outcomes` counts the ``(label, prediction)`` pairs."""
     mentions: Counter[int] = Counter()
     for (label, predicted), count in outcomes.items():
         mentions[label] += count

@@ -28,10 +28,10 @@ def contrastive_job(source: str, examples: Examples, settings: FineTuning, seed:
         classes.setdefault(label, []).append(text)
 
     def gather(indexes: Tensor) -> Batch:
-        alike = [classes[labels[index]] for index in indexes.tolist()]
+        pools = [classes[labels[index]] for index in indexes.tolist()]
         return paired_batch(
             anchor=padded_batch(tokenizer, [texts[index] for index in indexes.tolist()]),
-            positive=padded_batch(tokenizer, [each[int(torch.randint(len(each), ()))] for each in alike]),
+            positive=padded_batch(tokenizer, [pool[int(torch.randint(len(pool), ()))] for pool in pools]),
         )
 
     model = load_model("AutoModel", source, seed, add_pooling_layer=False)
@@ -54,7 +54,7 @@ def masked_job(source: str, examples: Examples, settings: FineTuning, seed: int,
 
 
 def preference_job(source: str, examples: Examples, settings: FineTuning, seed: int, batch_size: int | None) -> Job:
-    """Prefer each question's own answer to that of the question before it. ``batch_size`` counts pairs."""
+    """Prefer each question's own answer to the previous question's answer. ``batch_size`` counts pairs."""
     assert examples.chats is not None
     tokenizer, answers = load_tokenizer(source, settings.max_length), [chat[-1].content for chat in examples.chats]
 
@@ -68,9 +68,9 @@ def preference_job(source: str, examples: Examples, settings: FineTuning, seed: 
 
     model = load_model("AutoModelForCausalLM", source, seed)
     model = with_lora(model, settings.lora, "CAUSAL_LM") if settings.lora else model
-    for each in model.modules():  # as DPO does, whose policy and reference must be comparable
-        if isinstance(each, nn.Dropout):
-            each.p = 0.0
+    for module in model.modules():  # as DPO does, whose policy and reference must be comparable
+        if isinstance(module, nn.Dropout):
+            module.p = 0.0
     return job_of(model, settings, preference_loss, RandomBatches(len(answers), batch_size or 2, gather), seed)
 
 
@@ -90,8 +90,8 @@ def preference_loss(model: nn.Module, batch: Batch) -> Tensor:
     """DPO without a reference model. The first half of the rows is preferred to the second."""
     logits = model(input_ids=batch["input_ids"], attention_mask=batch["attention_mask"], use_cache=False).logits
     targets = F.pad(batch["labels"][:, 1:], (0, 1), value=IGNORED)
-    surprise = F.cross_entropy(logits.flatten(0, 1), targets.flatten(), reduction="none").view_as(targets).sum(1)
-    chosen, rejected = surprise.chunk(2)
+    nll = F.cross_entropy(logits.flatten(0, 1), targets.flatten(), reduction="none").view_as(targets).sum(1)
+    chosen, rejected = nll.chunk(2)
     return -F.logsigmoid(_BETA * (rejected - chosen)).mean()
 
 

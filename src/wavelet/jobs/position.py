@@ -18,7 +18,7 @@ from wavelet.jobs.job import kept_random_state
 
 Batch = TypeVar("Batch")
 
-_OTHERS = (
+_CHANGED_BATCHES_WARNING = (
     "the loader gives other batches in this pass than when the run was saved, so some samples come twice and others "
     "not at all: let its data set shuffle a copy and not itself, or give the loader a state_dict."
 )
@@ -53,15 +53,15 @@ class LoaderPosition(Iterator[Batch], Generic[Batch]):
             raise ValueError(f"epochs={epochs} is not possible: give a whole number from 1, or None.")
         self.epochs = epochs
         self.epoch = 0
-        """Passes that are complete."""
+        """The number of completed epochs."""
         self.num_batches = 0
-        """Batches of this pass that have been handed out."""
-        self._num_samples = 0  # in them
+        """The number of batches yielded in the current epoch."""
+        self._num_samples = 0  # yielded in the current epoch
         self._loader: Any = loader
         self._pass: Iterator[Batch] | None = None
-        self._start: RandomState | None = None  # when the pass began
-        self._drawn: list[Tensor] = []  # the states of its own generators, then
-        self._first: list[int] | None = None  # fingerprints of the pass's first batch
+        self._start: RandomState | None = None  # the global random state at the start of the epoch
+        self._drawn: list[Tensor] = []  # the states of the loader's generators at the start of the epoch
+        self._first: list[int] | None = None  # fingerprints of the epoch's first batch
         self._loaded: dict[str, Any] | None = None
 
     def __next__(self) -> Batch:
@@ -125,7 +125,7 @@ class LoaderPosition(Iterator[Batch], Generic[Batch]):
         self._pass = None
 
     def _arrive(self) -> None:
-        """Be where the state that was loaded says."""
+        """Advance the loader to the position from `load_state_dict`, if that is still pending."""
         if self._loaded is not None:
             self._go_to(self._loaded)
             self._loaded = None
@@ -135,35 +135,35 @@ class LoaderPosition(Iterator[Batch], Generic[Batch]):
             generator.set_state(drawn)
         self._drawn = self._generator_states()
         self._num_samples = state.get("num_samples", 0)  # an earlier version did not save it
-        if state["start"] is None:  # between two passes
+        if state["start"] is None:  # saved between two epochs
             return
-        moved = state["num_ranks"] != num_ranks()
+        world_size_changed = state["num_ranks"] != num_ranks()
         self._start = RandomState()
         self._start.load_state_dict(state["start"])
         self._first = state.get("first")  # an earlier version did not save it
         self._set_epoch()
         with kept_random_state():
-            if self._keeps_position() and not moved:
+            if self._keeps_position() and not world_size_changed:
                 self._loader.load_state_dict(state["loader"])
                 self._pass = iter(self._loader)
                 return
             self._start.restore()
             self._pass = iter(self._loader)
-            if moved:
+            if world_size_changed:
                 self._pass_over(self._num_samples * state["num_ranks"] // num_ranks())
                 return
             for number in range(self.num_batches):
                 batch = next(self._pass, self)
-                if batch is self:  # what no loader gives
+                if batch is self:  # a sentinel that no loader yields
                     raise ValueError(
                         f"the loader ended after {number} of the {self.num_batches} batches that had been handed out: "
                         "give the loader of the run that was saved."
                     )
                 if number == 0 and self._first not in (None, _fingerprints(batch)):
-                    warn(_OTHERS, CheckpointWarning)
+                    warn(_CHANGED_BATCHES_WARNING, CheckpointWarning)
 
     def _pass_over(self, seen: int) -> None:
-        """Leave out the first batches of the pass, as far as they hold no more than the samples ``seen``."""
+        """Skip as many of the epoch's first batches as together hold at most ``seen`` samples."""
         assert self._pass is not None
         self.num_batches = self._num_samples = 0
         for batch in self._pass:
@@ -178,7 +178,7 @@ class LoaderPosition(Iterator[Batch], Generic[Batch]):
         return all(callable(getattr(self._loader, name, None)) for name in ("state_dict", "load_state_dict"))
 
     def _set_epoch(self) -> None:
-        """Let samplers that shuffle by a seed and the epoch, as ``DistributedSampler`` does, know it."""
+        """Pass the epoch to a loader or sampler that shuffles by seed and epoch, as ``DistributedSampler`` does."""
         for owner in self._owners():
             set_epoch = getattr(owner, "set_epoch", None)
             if callable(set_epoch):
@@ -190,9 +190,11 @@ class LoaderPosition(Iterator[Batch], Generic[Batch]):
         return [self._loader, *inner, getattr(inner[1], "sampler", None)]
 
     def _generators(self) -> list[torch.Generator]:
-        """Those that they draw from, each once."""
+        """Return the distinct generators of the loader and its samplers."""
         found = (getattr(owner, "generator", None) for owner in self._owners())
-        return list({id(each): each for each in found if isinstance(each, torch.Generator)}.values())
+        return list(
+            {id(generator): generator for generator in found if isinstance(generator, torch.Generator)}.values()
+        )
 
     def _generator_states(self) -> list[Tensor]:
         return [generator.get_state() for generator in self._generators()]

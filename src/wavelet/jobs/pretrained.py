@@ -34,7 +34,7 @@ _MAX_LENGTH = 512
 _RGB = 3
 _WEIGHT_DECAY = 0.01
 CLASSES_FILE = "classes.json"
-"""Lists a classifier's classes beside an adapter, which has no configuration of the model."""
+"""The file that lists a classifier's classes beside a saved adapter, which lacks the model's configuration."""
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -42,13 +42,13 @@ class PretrainedJob(Job):
     """A job whose model can be saved in the format of transformers. Image models have no `tokenizer`.
 
     Keyword Args:
-        image_processor: what prepares an image for the model.
-        token_limit: the most tokens that the model takes, which a saved tokenizer gets in place of this run's.
-        summary: lines that say what was read, for the user to check before training.
-        tokenized: lines that say what the tokenizer has made of it.
-        has_answers: whether the loss covers only answers.
-        has_pairs: whether the model reads pairs of texts.
-        frozen_at_random: the parameters that are neither pretrained nor trained, which an adapter would lack.
+        image_processor: The Hugging Face image processor of an image model.
+        token_limit: The model's maximum sequence length. A saved tokenizer gets this limit, not the run's own.
+        summary: Lines that describe the data, for the user to check before training.
+        tokenized: Lines that describe the data after tokenization or image processing.
+        has_answers: Whether the loss covers only answers.
+        has_pairs: Whether the model reads pairs of texts.
+        frozen_at_random: The names of the frozen, randomly initialized parameters, which a saved adapter would lack.
     """
 
     tokenizer: Any = None
@@ -62,7 +62,7 @@ class PretrainedJob(Job):
 
     @property
     def classes(self) -> list[str]:
-        """Those of a classifier of texts or images, in the order of their numbers."""
+        """The class names in the order of their ids, or an empty list if the model is not a classifier."""
         model: Any = self.model
         if self.metric is None or model.config.problem_type != "single_label_classification":
             return []
@@ -99,7 +99,7 @@ class PretrainedJob(Job):
         if self.tokenizer is not None:
             tokenizer = copy.deepcopy(self.tokenizer)
             tokenizer.model_max_length = self.token_limit or tokenizer.model_max_length
-            if tokenizer.is_fast:  # it remembers the length of its last call
+            if tokenizer.is_fast:  # a fast tokenizer remembers the truncation length of its last call
                 tokenizer.backend_tokenizer.no_truncation()
             tokenizer.save_pretrained(folder)
 
@@ -115,7 +115,7 @@ def text_job(
     """Fine-tune the model `source` on shuffled batches that are padded to their longest text.
 
     Raises:
-        ValueError: the model cannot be loaded, or does not suit the examples.
+        ValueError: The model cannot be loaded, or does not suit the examples.
         ImportError: transformers or PEFT is not installed.
     """
     data = examples if isinstance(examples, TrainingData) else settings.with_validation(examples)
@@ -132,7 +132,7 @@ def text_job(
     validation.sort(key=lambda sample: len(sample.tokens))
 
     kind = "AutoModelForSequenceClassification" if has_head else "AutoModelForCausalLM"
-    model, new = _load_model(kind, source, seed, config=config, ignore_mismatched_sizes=has_head)
+    model, missing_keys = _load_model(kind, source, seed, config=config, ignore_mismatched_sizes=has_head)
     if settings.lora:
         adapters: Any = {
             "dropout": settings.lora_dropout,
@@ -161,7 +161,7 @@ def text_job(
         tokenized=tokenized,
         has_answers=bool(examples.chats),
         has_pairs=bool(examples.pairs),
-        frozen_at_random=_frozen_among(new, model),
+        frozen_at_random=_frozen_among(missing_keys, model),
     )
 
 
@@ -178,7 +178,7 @@ def _about_tokens(samples: Sequence[Sample], tokenizer: Any, *, is_length_chosen
 
 
 def _frozen_among(names: Collection[str], model: nn.Module) -> list[str]:
-    """PEFT wraps the model, and trains a head as a copy under another name."""
+    """Return the parameter `names` that PEFT has frozen. PEFT prefixes names, and trains a head as a renamed copy."""
     parameters = {name.replace(".base_layer", ""): parameter for name, parameter in model.named_parameters()}
     wrapped = {name: parameters.get(f"base_model.model.{name}") for name in sorted(names)}
     return [name for name, parameter in wrapped.items() if parameter is not None and not parameter.requires_grad]
@@ -191,7 +191,7 @@ def load_model(kind: str, source: str, seed: int, **options: Any) -> nn.Module:
 
 @in_phase(Phase.LOADING)
 def _load_model(kind: str, source: str, seed: int, **options: Any) -> tuple[nn.Module, Collection[str]]:
-    """Also return the names of the parameters that `source` has no values for."""
+    """Return the model as `load_model` does, and the names of the parameters that its checkpoint lacks."""
     set_seeds(seed)
     model, report = from_pretrained(kind, source, dtype=torch.float32, output_loading_info=True, **options)
     for parameter in model.parameters():
@@ -235,7 +235,7 @@ def configuration(source: str, examples: Examples, settings: FineTuning) -> Any:
     """Load a model's configuration, and give it the head for the examples' task.
 
     Raises:
-        ValueError: it cannot be loaded, or does not suit the task or the settings.
+        ValueError: The configuration cannot be loaded, or does not suit the task or the settings.
         ImportError: transformers is not installed.
     """
     for name in ("dropout", "alpha", "target"):
@@ -256,7 +256,7 @@ def configuration(source: str, examples: Examples, settings: FineTuning) -> Any:
         config.label2id = {label: index for index, label in config.id2label.items()}
         config.problem_type = "single_label_classification"
     if (settings.max_length or 0) > _num_positions(config):
-        _tokenizer(source, config, settings.max_length)  # which refuses it, and may know a lower limit
+        _tokenizer(source, config, settings.max_length)  # raises, and reports the tokenizer's limit if that is lower
     return config
 
 

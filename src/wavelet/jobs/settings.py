@@ -1,4 +1,4 @@
-"""The settings of a fine-tuning job, and the data that they name. Nothing here needs torch."""
+"""Validates the settings of a fine-tuning job, and reads the data that they name. It does not import torch."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ _Sample = TypeVar("_Sample")
 
 
 def num_held_out(num_examples: int) -> int:
-    """How many of the examples serve for validation if no other data does."""
+    """Return how many examples to hold out for validation when no validation data is given."""
     return min(num_examples // 10, _MAX_HELD_OUT)
 
 
 def held_out_from(samples: Sequence[_Sample]) -> tuple[list[_Sample], list[_Sample]]:
-    """Return those for validation, which are the same for every seed, and the others."""
+    """Split the samples into ``(validation, training)``. The split does not depend on the job's seed."""
     shuffled = list(samples)
     random.Random(0).shuffle(shuffled)
     count = num_held_out(len(shuffled))
@@ -51,7 +51,7 @@ class TrainingData:
         return summarize(self.examples, total - num_held_out(total), num_held_out(total))
 
     def fingerprint(self) -> str:
-        """Return a text that changes with what is trained on, but not with the names of files or columns."""
+        """Return a hash of the training examples, which does not depend on the names of files or columns."""
         examples = self.examples
         digest = hashlib.sha256(ascii((examples.classes, self.validation is None)).encode())
         for part in (
@@ -71,30 +71,31 @@ class FineTuning:
     """The data and settings of a fine-tuning job. Most fields are command-line options of the same name.
 
     Args:
-        data: the training data, as a file, a folder or a pattern; for a benchmark job, the folder that holds it.
-        validation: data like `data`; by default a tenth of `data`, at most 1000 examples, is held out.
+        data: The training data, as a file, a folder or a pattern; for a benchmark job, the folder that holds it.
+        validation: The validation data, as a file, a folder or a pattern. By default a tenth of `data`, at most 1000
+            examples, is held out.
         task: ``"classification"``, ``"regression"`` or ``"lm"``; by default the columns decide.
-        lora: the rank of LoRA adapters; by default all weights train.
-        learning_rate: of AdamW; by default 5e-5, or 2e-4 with LoRA and for images.
-        max_length: tokens at which texts are truncated; by default the model's limit, at most 512.
-        pair_column: the second text of a pair, or a text that is appended to the prompt.
-        answer_column: the text to generate, which is all that the loss covers.
-        reasoning_column: the column or message field to train on before each answer, between ``<think>`` tags.
-        ignore_column: the columns and message fields to treat as if they were not there.
-        drop_rows: conditions of the form ``COLUMN=VALUE``. A row that meets one is left out.
-        more_data: further sources after `data`, as a repeated ``--data`` gives them.
-        more_validation: further sources after `validation`.
-        lora_dropout: the dropout before the LoRA adapters; by default 0.05.
-        text: a template for the text, such as ``"{title}: {body}"``. `prompt` is its name beside an answer.
-        pair: a template for the second text.
-        label: a template for the class or the score.
-        answer: a template for the text to generate.
-        system: a template for the system prompt, which needs no field.
-        rows_in: the key of the list of rows inside a JSON object, or several keys joined by dots.
-        paragraphs: whether blank lines divide plain text into examples.
-        lora_alpha: scales the adapters' result by itself over the rank; by default 8.
-        lora_target: the names of the modules that get adapters, or ``["all-linear"]``; by default PEFT's for the model.
-        weight_decay: of AdamW; by default 0.01.
+        lora: The rank of LoRA adapters; by default all weights train.
+        learning_rate: AdamW's learning rate; by default 5e-5, or 2e-4 with LoRA and for images.
+        max_length: The number of tokens at which texts are truncated; by default the model's limit, at most 512.
+        pair_column: The column with the second text of a pair, or with a text that is appended to the prompt.
+        answer_column: The column with the text to generate, which is all that the loss covers.
+        reasoning_column: The column or message field to train on before each answer, between ``<think>`` tags.
+        ignore_column: The columns and message fields to treat as if they were not there.
+        drop_rows: Conditions of the form ``COLUMN=VALUE``. A row that meets one is left out.
+        more_data: Further sources of training data, from a repeated ``--data``.
+        more_validation: Further sources of validation data, from a repeated ``--validation``.
+        lora_dropout: The dropout before the LoRA adapters; by default 0.05.
+        text: A template for the text, such as ``"{title}: {body}"``. With an answer, `prompt` is a synonym.
+        pair: A template for the second text.
+        label: A template for the class or the score.
+        answer: A template for the text to generate.
+        system: A template for the system prompt, which may be a constant text.
+        rows_in: The key of the list of rows inside a JSON object, or several keys joined by dots.
+        paragraphs: Whether blank lines divide plain text into examples.
+        lora_alpha: LoRA's alpha, which scales the adapters' output by alpha / rank; by default 8.
+        lora_target: The names of the modules that get adapters, or ``["all-linear"]``; by default PEFT chooses.
+        weight_decay: AdamW's weight decay; by default 0.01.
     """
 
     data: str | None = None
@@ -153,7 +154,7 @@ class FineTuning:
     def released_fingerprint(self) -> str | None:
         """Return the fingerprint that the releases up to 0.5.0 saved for this data, or None if they refused it."""
         with keeping_own_keys(), warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # the first reading has given them
+            warnings.simplefilter("ignore")  # the first read has already warned
             try:
                 return self.read_data().fingerprint()
             except ValueError:
@@ -163,7 +164,7 @@ class FineTuning:
         """Read the validation data for these training examples, if any is named.
 
         Raises:
-            ValueError: nothing could be learned from the examples, or the validation data does not suit them.
+            ValueError: Nothing could be learned from the examples, or the validation data does not suit them.
         """
         if len(classes := examples.classes) == 1:
             raise ValueError(f"Every example has the label {classes[0]!r}: classification needs at least two classes.")
@@ -175,7 +176,10 @@ class FineTuning:
         )
 
     def read(self, path: str | Path, like: Examples | None = None) -> Examples:
-        """Read the training data at `path` and in `more_data`; with `like`, validation data for its task instead."""
+        """Read the training data at `path` and in `more_data`.
+
+        If `like` gives the training examples, read matching validation data at `path` and in `more_validation` instead.
+        """
         more = self.more_validation if like else self.more_data
         return read_examples(
             _paths(path, more),
@@ -218,7 +222,7 @@ class FineTuning:
             raise ValueError("--prompt needs the text to generate too: give --answer, or --text in its place.")
 
     def _given(self, *names: str) -> str | None:
-        """The option for the one of these fields that is set."""
+        """Return the command-line option of whichever of these fields is set, or None. Raise if several are set."""
         options = [f"--{name.replace('_', '-')}" for name in names if getattr(self, name)]
         if len(options) > 1:
             raise ValueError(f"{options[0]} and {options[1]} have the same role: leave out one of them.")

@@ -41,7 +41,7 @@ def data_file(name: str, folder: str | None) -> Path | None:
     """The data file of a named job, or None if it needs none.
 
     Raises:
-        ValueError: the file is not in `folder`; the message says where to get it.
+        ValueError: The file is not in `folder`; the message says where to get it.
     """
     file = JOBS[name].file
     if file is None:
@@ -53,7 +53,7 @@ def data_file(name: str, folder: str | None) -> Path | None:
 
 
 def named_job(name: str, given: FineTuning | None, *, seed: int, batch_size: int | None) -> Job:
-    """Build a job of `JOBS`. Settings in `given` override its own."""
+    """Build a job of `JOBS`. The settings in `given` override the job's defaults."""
     entry = JOBS[name]
     overrides = {key: value for key, value in asdict(given or FineTuning()).items() if value is not None}
     settings = replace(entry.settings, **overrides)

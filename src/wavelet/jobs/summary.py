@@ -14,7 +14,7 @@ _NUM_FILES_SHOWN = 3
 _MAX_CHARACTERS_SHOWN = 400
 
 ExamplePart = tuple[str, str, bool]
-"""Its role, its text, and whether the loss covers it."""
+"""A part of an example: its role, its text, and whether the loss covers it."""
 
 
 def summarize(examples: Examples, num_training: int, num_validation: int) -> list[str]:

@@ -27,8 +27,8 @@ class Sample(NamedTuple):
     """One tokenized example.
 
     Args:
-        target: a class, a score, a label for each token, or None to predict every token.
-        segments: the token types of a pair, if the model takes them.
+        target: A class id, a score, a label for each token, or None to predict every token.
+        segments: The ``token_type_ids`` of a text pair, if the model takes them.
     """
 
     tokens: list[int]
@@ -40,7 +40,7 @@ def tokenize(examples: Examples, tokenizer: Any, class_ids: Mapping[str, int]) -
     """Tokenize and truncate. Examples that lose their whole answer are left out with a warning.
 
     Raises:
-        ValueError: the tokenizer cannot render the chats, or no answer is within its length.
+        ValueError: The tokenizer cannot render the chats, or no answer is within its length.
     """
     if not examples.chats:
         return list(_text_samples(examples, tokenizer, class_ids))
@@ -139,7 +139,7 @@ def _check_system_is_written(chat: Chat, tokenizer: Any) -> None:
 
 
 def _joined(chat: Chat, tokenizer: Any) -> tuple[str, _Spans]:
-    """A prompt and its answer as plain text, and where the answer is."""
+    """Render a prompt and its answer without a chat template. Return the text and the answer's character span."""
     *prompts, answer = chat
     if [message.role for message in prompts] not in (["user"], ["system", "user"]):
         raise ValueError(
@@ -153,7 +153,7 @@ def _joined(chat: Chat, tokenizer: Any) -> tuple[str, _Spans]:
 
 
 def _templated(chat: Chat, tokenizer: Any) -> tuple[str, _Spans]:
-    """A chat in the tokenizer's template, and where each answer is, with the marker that ends its turn."""
+    """Apply the chat template. Return the text and each answer's character span, with its end-of-turn marker."""
     from jinja2 import TemplateError
 
     messages = [{"role": message.role, "content": message.content} for message in chat]
@@ -188,6 +188,6 @@ def _templated(chat: Chat, tokenizer: Any) -> tuple[str, _Spans]:
 
 
 def _num_alike(one: str, other: str) -> int:
-    """The length of the common beginning."""
+    """Return the length of the common prefix."""
     differences = (index for index, (mine, theirs) in enumerate(zip(one, other, strict=False)) if mine != theirs)
     return next(differences, min(len(one), len(other)))

@@ -1,1 +1,1 @@
-"""The stages of reading data: sources to files, bytes to text, text to records, and records to what is trained on."""
+"""Reads the user's data in stages: sources to files, bytes to text, text to records, and records to examples."""

@@ -19,7 +19,7 @@ def read_columnar(path: Path) -> tuple[list[Record], dict[str, list[str]]]:
     """Return the records, and the class names of each column that has them.
 
     Raises:
-        ValueError: the file is malformed or exceeds a limit, or pyarrow is missing.
+        ValueError: The file is malformed or exceeds a limit, or pyarrow is missing.
     """
     kind = "Parquet" if path.suffix.lower() == ".parquet" else "Arrow"
     try:

@@ -37,11 +37,12 @@ def read_messages(value: Any, place: str, *, answers: bool = True, reasoning: st
     """Read one or a list of messages with ``role`` and ``content``, or with ShareGPT's ``from`` and ``value``.
 
     Args:
-        answers: whether the assistant's messages are answers. One that is switched off never is.
-        reasoning: the field whose text goes before a message's content.
+        answers: Whether the loss covers the assistant's messages. It never covers one whose ``weight`` or ``loss`` is
+            0.
+        reasoning: The field whose text goes before a message's content.
 
     Raises:
-        ValueError: a message is not plain text.
+        ValueError: A message is not plain text.
     """
     messages = [value] if isinstance(value, dict) else value
     if not isinstance(messages, list) or not messages or not all(isinstance(message, dict) for message in messages):
@@ -64,7 +65,7 @@ def read_system_prompt(value: list[Any] | dict[str, Any], place: str) -> str:
 
 
 def holds_chats(values: Sequence[Any]) -> bool:
-    """Whether most of a column's values are lists of messages, which a table holds as strings, even damaged ones."""
+    """Whether most of a column's values are lists of messages, or strings that begin like such a list."""
     sample = spread(values)
     num_chats = sum(
         is_messages(value) or bool(isinstance(value, str) and _WRITTEN_CHAT.match(value)) for value in sample
@@ -137,7 +138,7 @@ def _joined_parts(parts: list[Any], place: str) -> str:
 
 
 def _kind_of(part: Any) -> Any:
-    """Gemini and Bedrock give a part no type, but name it by its key."""
+    """Return the type of a content part. Gemini and Bedrock have no ``type`` field, and name a part by its key."""
     if not isinstance(part, dict):
         return None
     keys = [key for key, value in part.items() if key != "text" and value is not None]  # Parquet fills in the others

@@ -1,4 +1,4 @@
-"""Writes the choices of a multiple-choice question into its prompt, and finds the one that its answer means."""
+"""Formats multiple-choice questions: lists the choices in the prompt, and resolves the answer to one choice."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class _Choices(NamedTuple):
 
 @contextmanager
 def keeping_own_keys() -> Iterator[None]:
-    """Read ``A)6`` as ``A. A)6`` in this block, as the releases up to 0.5.0 did."""
+    """Keep the letter that a choice begins with, so that ``A)6`` becomes ``A. A)6``, as in releases up to 0.5.0."""
     token = _KEEPS_OWN_KEYS.set(True)
     try:
         yield
@@ -49,10 +49,10 @@ def read_questions(records: Sequence[Record], column: str, answer: str, *, count
     """Return each record's question. An answer that names a choice becomes that choice's line, such as ``B. oak``.
 
     Args:
-        counts_from_zero: whether the file itself says that the answers are indexes.
+        counts_from_zero: Whether the file's metadata says that the answers are zero-based indexes.
 
     Raises:
-        ValueError: the choices are malformed, or it is not clear which ones the answers mean.
+        ValueError: The choices are malformed, or it is not clear which ones the answers mean.
     """
     answers = [string_at(record, answer) for record in records]
     offered: dict[int, _Choices] = {}
@@ -100,7 +100,10 @@ def _without_own_keys(choices: _Choices) -> _Choices:
 
 
 def _readings(offered: Sequence[_Choices], answers: Sequence[str], counts_from_zero: bool) -> list[list[int | None]]:
-    """For each way to read the answers, the index of the choice that each one names, or None if it names none."""
+    """Interpret the answers as 0-based indexes and, unless `counts_from_zero`, as 1-based ones, letters and texts.
+
+    Return a list for each interpretation, with the index of the choice that each answer names, or None.
+    """
     readings: list[Callable[[_Choices], list[str]]] = [lambda choices: [str(n) for n in range(len(choices.texts))]]
     if not counts_from_zero:
         readings += [
@@ -121,7 +124,10 @@ def _readings(offered: Sequence[_Choices], answers: Sequence[str], counts_from_z
 def _only_fitting(
     readings: Sequence[Sequence[int | None]], answers: Sequence[str], places: Sequence[str], column: str
 ) -> Sequence[int | None]:
-    """The one reading in which every answer names a choice. Without one, answers in words stay as they are."""
+    """Return the only interpretation in which every answer names a choice.
+
+    Failing that, mostly non-numeric answers all get None and so stay as they are, and numeric answers raise.
+    """
     fitting = {tuple(indexes) for indexes in readings if None not in indexes}
     if len(fitting) == 1:
         return fitting.pop()

@@ -1,4 +1,4 @@
-"""Decides which columns to train on."""
+"""Decides which columns of a dataset hold the text, the second text, the label and the answer."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from wavelet.jobs.data.values import Record, as_number, filled, spread
 
 
 class _Undecided(ValueError):
-    """The names of the columns do not say which of them has some role."""
+    """The column names do not determine which column has a role, such as the text or the label."""
 
 
 def choose_columns(records: Sequence[Record], present: Sequence[str], asked: Columns, task: str | None) -> Columns:
     """Fill in the roles that `asked` leaves open. A text column that is asked for is never paired with another.
 
     Raises:
-        ValueError: the columns are missing or ambiguous, or the data needs a job file. The message names the remedy.
+        ValueError: The columns are missing or ambiguous, or the data needs a job file. The message names the remedy.
     """
     forms.check_preferences(records, present, asked)
     sample = spread(records)
@@ -52,7 +52,7 @@ def _generating(sample: Sequence[Record], present: Sequence[str], asked: Columns
     if asked.label or task not in (None, "lm"):
         return None
     chats = _among(present, names.CHAT_COLUMNS)
-    if "contents" in present and holds_chats(filled(sample, "contents")):  # elsewhere than in Gemini's files, a text
+    if "contents" in present and holds_chats(filled(sample, "contents")):  # only Gemini's files keep chats there
         chats.append("contents")
     if not asked.answer:
         if asked.text:
@@ -74,7 +74,7 @@ def _generating(sample: Sequence[Record], present: Sequence[str], asked: Columns
 
 
 def _has_classes(present: Sequence[str]) -> bool:
-    """Beside a question and its answer, a category only sorts the questions."""
+    """Whether the column names suggest classification. Beside a question and its answer, a category is no label."""
     texts, labels = _among(present, names.TEXT_COLUMNS), _among(present, names.LABEL_COLUMNS)
     sorts_questions = texts == ["question"] and labels == ["category"] and _among(present, names.ANSWER_COLUMNS)
     return bool(texts and labels and not sorts_questions)
@@ -84,8 +84,8 @@ def _reading(sample: Sequence[Record], present: Sequence[str], asked: Columns, t
     """The columns of texts or pairs, with their labels unless the task is language modelling."""
     text, pair = asked.text, asked.pair
     if not text and not pair and task != "lm":
-        pairs = (each for each in names.PAIRS if set(each) <= set(present) - {asked.label})
-        text, pair = next((each for each in pairs if "text" in each or "text" not in present), (None, None))
+        pairs = (known for known in names.PAIRS if set(known) <= set(present) - {asked.label})
+        text, pair = next((known for known in pairs if "text" in known or "text" not in present), (None, None))
     others = [name for name in present if name != pair]
     text = text or _one(others, names.TEXT_COLUMNS, "text")
     if task == "lm":
@@ -102,7 +102,10 @@ def _reading(sample: Sequence[Record], present: Sequence[str], asked: Columns, t
 
 
 def _check_only_measurement(sample: Sequence[Record], text: str, score: str, others: Sequence[str]) -> None:
-    """A corpus for language modelling often comes with measurements of each text, one of which is named score."""
+    """Raise a ValueError if other numeric columns suggest that `score` is metadata and not a regression target.
+
+    A corpus for language modelling often comes with measurements of each text, one of which is named score.
+    """
     numbers = {name: set(map(as_number, filled(sample, name))) for name in others if name != score}
     if measured := [name for name, values in numbers.items() if len(values) > 1 and None not in values]:
         raise ValueError(

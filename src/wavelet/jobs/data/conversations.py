@@ -25,7 +25,7 @@ class Companions(NamedTuple):
 def find_companions(
     records: Sequence[Record], present: Sequence[str], columns: Columns, reasoning: str | None
 ) -> Companions:
-    """Recognize the companions among the columns that have no other role."""
+    """Find the columns of the system prompt, the history and the choices, among those without another role."""
 
     def first_of(known: Sequence[str]) -> str | None:
         return next((name for name in known if name in present and name not in columns and name != reasoning), None)
@@ -43,7 +43,7 @@ def read_conversations(
     """Return a conversation for each record. `class_names` has the names for each column of class numbers.
 
     Raises:
-        ValueError: a part is malformed.
+        ValueError: A record's messages, choices, history, system prompt or answer are malformed.
     """
     questions: Sequence[Question | None] = [None] * len(records)
     if companions.choices and columns.answer:

@@ -17,10 +17,12 @@ _ARRAY = re.compile(rb"[\s\0\xef\xbb\xbf\xfe\xff]*\[")  # after a byte order mar
 
 
 def read_text(path: Path, *, is_json: bool, wraps_rows: bool = False) -> str:
-    """Return the text with ``\\n`` as its line ending. A JSON array, or an object that wraps rows, may be one line.
+    """Return a file's text with ``\\n`` line endings.
+
+    The limit on a line's length does not apply to a JSON array, or if `wraps_rows` says that one object holds all rows.
 
     Raises:
-        ValueError: the file exceeds a limit, or is not text.
+        ValueError: The file exceeds a limit, or is not text.
     """
     try:
         raw = _read_bytes(path, is_json, wraps_rows)

@@ -1,4 +1,4 @@
-"""What is asked of the readers of data, and what they return."""
+"""Defines the input and the output of the data readers: `DataRequest` and `Examples`."""
 
 from __future__ import annotations
 
@@ -16,23 +16,23 @@ _NO_COLUMNS = Columns()
 
 @dataclass(frozen=True)
 class Examples:
-    """What a file holds to train on. It unpacks as ``texts, labels``.
+    """The examples that were read from data files. It unpacks as ``texts, labels``.
 
     Args:
-        texts: the texts, the first of each pair, the message before each chat's first answer, or the paths of images.
-        labels: the class of each text, for classification.
-        pairs: the second text of each pair.
-        scores: the number to predict for each text, for regression.
-        chats: conversations, or prompts with their answers. They are trained on in place of `texts`.
-        columns: the columns that were read.
-        companions: the columns or message fields that gave the system prompt, earlier turns, choices or reasoning.
-        ignored: the other columns and message fields.
-        class_names: the names that the files give to the class numbers, in the order of those.
-        left_out: the number of rows that are not among the examples, by the reason in words.
-        files: the files that were read.
-        notes: sentences that say how plain text was divided into examples, or where the images are from.
-        checksums: of each file, if the examples are images.
-        held_out: the validation images that lie beside these.
+        texts: The texts, the first of each pair, the message before each chat's first answer, or the paths of images.
+        labels: The class of each text, for classification.
+        pairs: The second text of each pair.
+        scores: The number to predict for each text, for regression.
+        chats: Conversations, or prompts with their answers. They are trained on in place of `texts`.
+        columns: The columns that were read.
+        companions: The columns or message fields that gave the system prompt, earlier turns, choices or reasoning.
+        ignored: The columns and message fields that are not used.
+        class_names: The class names that the files store, in the order of the class ids.
+        left_out: The number of dropped rows for each reason, which is a phrase for the user.
+        files: The files that were read.
+        notes: Sentences that say how plain text was divided into examples, or where the images are from.
+        checksums: The checksum of each image file, or None if the examples are not images.
+        held_out: The validation images, if the image folder has a validation split.
     """
 
     texts: list[str]
@@ -64,7 +64,7 @@ class Examples:
 
     @property
     def are_images(self) -> bool:
-        """Whether `texts` are their paths."""
+        """Whether the examples are images, in which case `texts` holds their paths."""
         return self.checksums is not None
 
     @property

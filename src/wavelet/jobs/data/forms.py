@@ -1,4 +1,4 @@
-"""Recognizes the forms of data that need a job file, and names the example for each."""
+"""Recognizes data that ``--data`` cannot train on, such as preference pairs, and points to an example job file."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def check_lists(records: Sequence[Record], columns: Columns) -> None:
 
 
 def check_unrecognized(records: Sequence[Record], present: Sequence[str], asked: Columns) -> None:
-    """Raise a ValueError that names the form of a file whose columns could not be chosen, if it is a known one."""
+    """For data whose columns could not be chosen, raise a more specific ValueError if its form needs a job file."""
     sample = records[:_NUM_SAMPLED]
     listed = [normalize(name) for name in (asked.label or "").split(",")]
     if len(listed) > 1 and asked.label not in present and set(listed) <= set(present):
@@ -80,7 +80,7 @@ def _several_labels(column: str) -> ValueError:
 
 
 def hint_at_several_labels(records: Sequence[Record], present: Sequence[str]) -> str:
-    """Return the sentences to add to a refusal if several columns hold only 0 and 1, as if each were a label."""
+    """Return a hint for an error message if several columns hold only 0 and 1, as in multi-label data."""
     sample = records[:_NUM_SAMPLED]
     columns = {name: filled(sample, name) for name in present}
     found = [name for name, values in columns.items() if values and all(as_number(v) in (0, 1) for v in values)]

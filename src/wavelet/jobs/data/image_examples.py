@@ -15,7 +15,7 @@ from wavelet.jobs.data.values import strings_in
 
 
 def read_image_folders(sources: Sequence[Path], request: DataRequest) -> Examples:
-    """Read the split that the request is for, and for training data also its folders for validation, if it has any."""
+    """Read the requested split of image folders. Training examples get any validation split as their `held_out`."""
 
     def read(folders: Sequence[Path], request: DataRequest) -> Examples:
         records = [record for folder in folders for record in image_folders.read_classes(folder)]
@@ -46,7 +46,7 @@ def read_image_folders(sources: Sequence[Path], request: DataRequest) -> Example
 
 
 def as_images(examples: Examples, paths: Sequence[Path], request: DataRequest) -> Examples:
-    """Put checked files in the place of the texts."""
+    """Check that the image files can be decoded, and return `examples` with their paths as its `texts`."""
     if request.task not in (None, "classification") or not examples.labels or examples.pairs:
         raise ValueError("the command only classifies images, by one column of labels: use a job file for other tasks")
     checked = check_images(paths)

@@ -1,4 +1,4 @@
-"""Opening image files as people see them, and finding those that cannot be opened before any is trained on."""
+"""Opens image files as a viewer would show them, and finds unreadable files before training starts."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ if TYPE_CHECKING:
 
 IMAGE_SUFFIXES = (".jpg", ".jpeg", ".jfif", ".png", ".webp", ".bmp", ".gif", ".tif", ".tiff")
 MAX_PIXELS = 80_000_000
-"""Decoding and turning such an image takes most of a gigabyte. It is a little below where Pillow suspects a bomb."""
+"""Decoding and rotating this many pixels takes most of a gigabyte. It is just below Pillow's own size limit."""
 MAX_IMAGE_BYTES = 2**29
-"""Such an image without compression, with room to spare."""
+"""The size of an uncompressed image of `MAX_PIXELS`, with room to spare."""
 
 _FORMATS = ("JPEG", "PNG", "WEBP", "BMP", "GIF", "TIFF")
-"""A file may be any of these whatever its suffix is. Some of Pillow's other formats start other programs."""
+"""The accepted formats, whatever a file's suffix is. Some of Pillow's other formats start external programs."""
 _LEVELS_OF_16_BITS = 257
-"""For each level of 8 bits."""
+"""The number of 16-bit levels per 8-bit level: 65535 / 255."""
 _OPAQUE = 255
 _NUM_FAULTS_SHOWN = 5
 
@@ -41,12 +41,12 @@ def is_image(name: Any) -> bool:
 
 
 def are_image_names(values: Sequence[Any]) -> bool:
-    """Whether the values of a column do."""
+    """Whether a column's values name image files, judging by a sample."""
     return bool(values) and all(map(is_image, spread(values)))
 
 
 def open_image(path: str | Path) -> Image:
-    """Return it in RGB: upright as its camera has noted, in 8 bits, and on white where it is transparent."""
+    """Return the image in 8-bit RGB, rotated by its EXIF orientation, and on white where it is transparent."""
     from PIL import Image, ImageOps
 
     with Image.open(path, formats=_FORMATS) as stored:
@@ -60,10 +60,10 @@ def open_image(path: str | Path) -> Image:
 
 
 def check_images(paths: Sequence[Path]) -> CheckedImages:
-    """Decode one file after another.
+    """Decode every image file to check that it is usable, and compute its checksum.
 
     Raises:
-        ValueError: some are missing, damaged or too large, or Pillow is not installed.
+        ValueError: A file is missing, damaged or too large, or Pillow is not installed.
     """
     try:
         import PIL  # noqa: F401
@@ -89,7 +89,7 @@ def check_images(paths: Sequence[Path]) -> CheckedImages:
 
 
 def _decode(contents: bytes) -> bool:
-    """Return whether `open_image` does more to it than a conversion to RGB would."""
+    """Decode an image, and return whether it is transparent or has 16 bits, which `open_image` has to convert."""
     from PIL import Image
 
     with warnings.catch_warnings():

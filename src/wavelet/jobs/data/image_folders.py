@@ -1,4 +1,4 @@
-"""Finds images and their classes in a folder for each class, with or without folders for the splits.
+"""Reads image datasets that have one folder per class, with or without folders for the splits.
 
 For example, the files are ``photos/cat/1.jpg``, or ``photos/train/cat/1.jpg`` and ``photos/val/cat/2.jpg``.
 """
@@ -18,14 +18,14 @@ _LAYOUT = "put the images of each class into a folder of that name, or list them
 
 
 class Splits(NamedTuple):
-    """The folders that hold the classes' folders, and the names of the other splits; None if there are no splits."""
+    """The training and validation folders of a dataset. `others` names unused splits, and is None without splits."""
 
     training: Path
     validation: Path | None = None
     others: tuple[str, ...] | None = None
 
     def notes(self, *, is_validated: bool) -> list[str]:
-        """Say which folders are used, given whether `validation` is."""
+        """Return lines that tell the user which folders are used. `is_validated` says whether `validation` is used."""
         if self.others is None:
             return []
         notes = [f"Training images: {self.training}"]
@@ -41,7 +41,7 @@ def is_image_folder(source: Path) -> bool:
 
 
 def note_on_table(source: Path) -> str | None:
-    """Say which table is read in place of the images in a folder, if one is, given that it does not list them."""
+    """Return a hint for a folder of images that is read through a table which does not list them, or else None."""
     table = next(filter(is_table, _mostly_images(source)), None)
     if table is None:
         return None
@@ -52,7 +52,7 @@ def note_on_table(source: Path) -> str | None:
 
 
 def splits_of(folder: Path) -> Splits:
-    """Return the folder itself as the one for training, unless it has folders for the splits."""
+    """Find the folders of a dataset's splits. Without splits, the dataset's own folder is the training folder."""
     folder = _unwrapped(folder)
     parts = {part: _unwrapped(part) for part in _folders_with_images(folder)}
     labelled = {part.name: inner for part, inner in parts.items() if _folders_with_images(inner)}
@@ -71,13 +71,15 @@ def read_classes(folder: Path) -> list[Record]:
     """Return a record with an ``image`` and a ``label`` for each image in the folders of the classes.
 
     Raises:
-        ValueError: the images do not lie in such folders.
+        ValueError: The images are not in one folder per class.
     """
     classes = _folders_with_images(folder)
     if not classes:
         raise ValueError(f"the images in {folder} have no classes: {_LAYOUT}")
     _check_not_grouped(classes)
-    labels = {file: each.name for each in classes for file in _files_below(each) if is_image(file)}
+    labels = {
+        file: class_folder.name for class_folder in classes for file in _files_below(class_folder) if is_image(file)
+    }
     if others := [file for file in _files_below(folder) if file not in labels]:
         count, first = f"{len(others):,} of {len(others) + len(labels):,} files", others[0].relative_to(folder)
         message = f"{folder}: left out {count}, which are not images of a known format in a class, first {first}."
@@ -92,7 +94,10 @@ def _mostly_images(source: Path) -> list[Path]:
 
 
 def _entries_of(folder: Path) -> list[Path]:
-    """Unlike among texts, a class may be named license, and cameras name their photos as in _DSC0001.JPG."""
+    """List a folder's entries that may hold data.
+
+    Folders and images are exempt from `is_beside_data`: a class may be named license, and a photo _DSC0001.JPG.
+    """
     visible = (path for path in sorted(folder.iterdir()) if not path.name.startswith((".", "__MACOSX")))
     return [path for path in visible if path.is_dir() or is_image(path) or not is_beside_data(path)]
 
@@ -106,15 +111,17 @@ def _folders_with_images(folder: Path) -> list[Path]:
 
 
 def _unwrapped(folder: Path) -> Path:
-    """An unpacked archive often adds a folder around everything."""
+    """Descend through folders that only wrap the dataset, as unpacked archives often have them."""
     inner = _folders_with_images(folder)
     is_wrapper = len(inner) == 1 and _folders_with_images(inner[0]) and not any(map(is_image, _entries_of(folder)))
     return _unwrapped(inner[0]) if is_wrapper else folder
 
 
 def _check_not_grouped(classes: list[Path]) -> None:
-    """A folder may only group the classes, as in 2019/cat and 2020/cat, or as val/cat does beside cat."""
-    inside = {each.name: {inner.name for inner in _folders_with_images(each)} for each in classes}
+    """Raise a ValueError if a folder seems to group classes, as in 2019/cat and 2020/cat, or val/cat beside cat."""
+    inside = {
+        class_folder.name: {inner.name for inner in _folders_with_images(class_folder)} for class_folder in classes
+    }
     for name, names in inside.items():
         if len(names & inside.keys()) > 1:
             raise ValueError(f"{name} lies among the classes, but has folders for them itself: move it elsewhere")

@@ -11,7 +11,7 @@ from wavelet.jobs.data.image_files import are_image_names
 from wavelet.jobs.data.names import as_written
 from wavelet.jobs.data.values import Record, columns_of, filled, strings_in
 
-_OF_TEXTS = frozenset(
+_TEXT_NAMES = frozenset(
     {*names.TEXT_COLUMNS, *names.PROMPT_COLUMNS, *names.CHAT_COLUMNS, *(first for first, _ in names.PAIRS), "contents"}
 )
 
@@ -22,12 +22,12 @@ def lists_images(records: Sequence[Record]) -> bool:
 
 
 def image_column(records: Sequence[Record], present: Sequence[str]) -> str | None:
-    """Return the column of file names, unless there is none or another column has a name for texts.
+    """Return the column of image file names, or None if there is none or a column is named like a text column.
 
     Raises:
-        ValueError: there are several, or a column holds the images themselves.
+        ValueError: Several columns name images, or a column holds the images themselves.
     """
-    if _OF_TEXTS.intersection(present):
+    if _TEXT_NAMES.intersection(present):
         return None
     for name in present:
         if any(isinstance(value, dict) and isinstance(value.get("bytes"), bytes) for value in filled(records, name)):
@@ -45,10 +45,13 @@ def image_column(records: Sequence[Record], present: Sequence[str]) -> str | Non
 
 
 def image_paths(records: Sequence[Record], column: str, tables: Collection[Path]) -> list[Path]:
-    """Return the files. Their names count from the table's folder, or from a usual folder of images beside it.
+    """Return the paths of the images that `column` lists.
+
+    Relative names are resolved in whichever folder has most of them: the table's folder, its subfolder that is named
+    after the table or ``images``, or the working directory.
 
     Raises:
-        ValueError: it is not known where they are.
+        ValueError: The tables are in different folders, or none of the images is found.
     """
     table, *others = tables
     if any(other.parent != table.parent for other in others):

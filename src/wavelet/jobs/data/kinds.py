@@ -31,7 +31,7 @@ def _is_date(text: str) -> bool:
 
 
 def are_texts(values: Sequence[Any]) -> bool:
-    """Whether the values are strings to read. A short string that never changes is a note about the file."""
+    """Whether the values are free text, not numbers, classes or dates. A short constant string is only metadata."""
     if not all(isinstance(value, str) for value in values) or all(as_number(value) is not None for value in values):
         return False
     if are_scores(values) or are_classes(values) or are_dates(values):
@@ -70,7 +70,10 @@ def are_classes(values: Sequence[Any]) -> bool:
 
 
 def list_of_classes(labels: Sequence[str]) -> str | None:
-    """Return the first label that seems to list classes. A class such as "Food, drink" has parts that are none."""
+    """Return the first label that seems to list several classes, or None.
+
+    "Food, drink" counts as a list only if "Food" and "drink" also occur as labels.
+    """
     parts = {label: _SEPARATOR.split(label) for label in dict.fromkeys(labels)}
     are_numbers = all(part.isdecimal() for items in parts.values() for part in items)
     for label, items in parts.items():

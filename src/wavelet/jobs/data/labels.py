@@ -1,4 +1,4 @@
-"""Reads classes and scores, and stops at labels that seem to mean something else."""
+"""Reads class labels and regression scores, and rejects labels that seem to mean something else."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def read_scores(records: Sequence[Record], column: str, source: str) -> list[flo
     """Return the numbers in a column, which may have decimal commas.
 
     Raises:
-        ValueError: one is no number, or is ambiguous.
+        ValueError: A value is not a number, or its comma is ambiguous.
     """
     labels = strings_in(records, column)
     scores = [_score(place, label, column) for (place, _), label in zip(records, labels, strict=True)]
@@ -40,7 +40,7 @@ def name_classes(records: Sequence[Record], labels: Sequence[str], names: Sequen
     """Replace class numbers by their `names`.
 
     Raises:
-        ValueError: a number has no name.
+        ValueError: A number has no name.
     """
     named = {str(number): name for number, name in enumerate(names)}
     for label in dict.fromkeys(labels):
@@ -53,7 +53,10 @@ def name_classes(records: Sequence[Record], labels: Sequence[str], names: Sequen
 def check_classes_are_meant(
     records: Sequence[Record], labels: Sequence[str], columns: Columns, source: str, *, is_asked_for: bool
 ) -> None:
-    """Stop at labels that look like lists, fractions, answers or markers. With `is_asked_for`, at most warn."""
+    """Raise a ValueError for labels that look like lists, fractions, free-text answers or missing values.
+
+    `is_asked_for` means that the user gave ``--task classification``, in which case this at most warns.
+    """
     _check_lists(records, labels, source, is_asked_for)
     missing.check_classes(records, columns.label or "", source, is_asked_for=is_asked_for)
     if is_asked_for:
@@ -76,7 +79,7 @@ def check_classes_are_meant(
 def check_spellings(
     records: Sequence[Record], labels: Sequence[str], column: str, source: str, classes: Collection[str] | None
 ) -> None:
-    """Stop at a class in two spellings or outside `classes`. Without `classes`, warn of those that occur once."""
+    """Reject a label with two spellings, or outside `classes`. Without `classes`, warn of labels that occur once."""
     counts = Counter(labels)
     spellings: dict[str, str] = {}
     for label in counts:

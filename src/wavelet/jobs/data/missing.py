@@ -12,10 +12,10 @@ from wavelet.jobs.data.templates import paths_in, values_at
 from wavelet.jobs.data.values import Record, as_number, is_blank, printable, spread
 
 NO_VALUE = ("na", "n/a", "n.a.", "#n/a", "<na>", "nan", "null", "\\n", "unlabeled", "unlabelled", "unsup")
-"""In lower case, as R, spreadsheets, pandas, SQL and public data sets write it."""
+"""Markers of a missing value, in lower case, as R, spreadsheets, pandas, SQL and public data sets write them."""
 _SIGNS = "-\u2013\u2014?._"
 _AMONG_NUMBERS = ("none", "unknown", "missing")  # among words, these are often classes
-_NUMBERS = (-1, -9, -99, -100, -999)  # as GLUE, surveys and torch's losses write it
+_NUMBERS = (-1, -9, -99, -100, -999)  # "no label" in GLUE, surveys and torch's losses
 
 
 class _Marker(NamedTuple):
@@ -25,7 +25,10 @@ class _Marker(NamedTuple):
 
 
 def check_classes(records: Sequence[Record], column: str, source: str, *, is_asked_for: bool) -> None:
-    """Raise a ValueError if a class seems to mean that there is none. With `is_asked_for`, only warn."""
+    """Raise a ValueError if a class seems to mark a missing label.
+
+    It only warns if the user asked for classification (`is_asked_for`), or if the classes are -1, 0 and 1.
+    """
     for marker in _markers(records, paths_in(column)):
         if not (is_asked_for or marker.could_be_sentiment):
             raise ValueError(
@@ -36,14 +39,14 @@ def check_classes(records: Sequence[Record], column: str, source: str, *, is_ask
 
 
 def check_answers(records: Sequence[Record], column: str, source: str) -> None:
-    """Warn if a language model is to write classes, of which one seems to mean that there is none."""
+    """Warn if the answers to generate are class names, and one of them seems to mark a missing label."""
     paths = [path for path in paths_in(column) if are_classes(list(values_at(spread(records), path)))]
     for marker in _markers(records, paths):
         _warn(marker, "an answer", source)
 
 
 def check_scores(records: Sequence[Record], column: str, source: str) -> None:
-    """Warn if the only negative score seems to mean that there is none."""
+    """Warn if the only negative score seems to mark a missing score."""
     for marker in _markers(records, paths_in(column)):
         if not marker.could_be_sentiment:
             _warn(marker, "a score", source)
@@ -80,7 +83,7 @@ def _words_and_signs(labels: Collection[str]) -> list[str]:
 
 
 def _negative_numbers(labels: Collection[str]) -> list[str]:
-    """The label that spells -1 or the like, if the others count from 0."""
+    """Return the only negative label if it is a usual marker such as -1, unless the classes are just -1 and 1."""
     numbers = {as_number(label): label for label in labels}
     negative = [number for number in numbers if number is not None and number < 0]
     if len(negative) == 1 and negative[0] in _NUMBERS and set(numbers) != {-1, 1}:

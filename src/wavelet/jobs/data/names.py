@@ -1,4 +1,4 @@
-"""The column names that are recognized, the options that override them, and the columns that only identify examples."""
+"""Normalizes column names, lists the usual names for each role, and detects columns that only identify examples."""
 
 from __future__ import annotations
 
@@ -40,11 +40,11 @@ HELD_OUT = re.compile(
     r"(?<![a-z])((public|private)?test(ing)?|val(id|idate|idation)?|dev|eval|h[eo]ld[ _-]?out)(set)?(?![a-z])"
 )
 PLACEHOLDER = "?"
-"""Stands in an offered option for what only the user knows."""
+"""Marks the part of a suggested command-line option that the user must fill in."""
 
 _MAX_NAME_LENGTH = 1000
 _NUM_REMEMBERED_NAMES = 1024
-"""Each record of a JSON file repeats the names, and shares one object for each."""
+"""The cache size of `column_name`. JSON records repeat their keys, and so share one cached object per key."""
 IDENTIFYING_NAME = re.compile(
     r"(.*_)?(id|idx|uid|uuid|guid|index|hash|url|link|date|time|timestamp)|(created|updated)(_at)?"
     r"|unnamed:_\d+|_index_level_\d+_"
@@ -78,7 +78,7 @@ class _ColumnName(str):
 
 
 class Columns(NamedTuple):
-    """The column in each role. None leaves the role out, or, in a request, to the recognized names."""
+    """The column name for each role. None means that the role is unused or, in a request, is to be detected."""
 
     text: str | None = None
     pair: str | None = None
@@ -126,7 +126,7 @@ def column_name(cell: str) -> str:
 
 
 def as_written(name: str) -> str:
-    """Return a column's name as messages show it, where they join or quote names and do not format them."""
+    """Return a column's name as its file spells it. An f-string does this by itself, but ``join`` does not."""
     return name.written if isinstance(name, _ColumnName) else name
 
 
@@ -134,7 +134,7 @@ def column_names(cells: Sequence[str], place: str) -> list[str]:
     """Normalize a header.
 
     Raises:
-        ValueError: two columns have the same name.
+        ValueError: Two columns have the same name.
     """
     names, seen = list(map(column_name, cells)), set()
     for name in filter(None, names):
@@ -145,7 +145,10 @@ def column_names(cells: Sequence[str], place: str) -> list[str]:
 
 
 def is_identifying(name: str, values: Sequence[Any]) -> bool:
-    """Whether a column's name or its values say so. ``label_id`` holds classes, and a bare number could be a rating."""
+    """Whether a column only identifies examples, judging by its name or its values.
+
+    ``label_id`` does not, since it holds classes. Numeric values alone are no sign, since they could be ratings.
+    """
     is_numbered_class = name.rpartition("_")[0] in (*LABEL_COLUMNS, "target", "topic", "type")
     return bool(IDENTIFYING_NAME.fullmatch(name) and not is_numbered_class) or are_identifiers(values)
 

@@ -1,6 +1,7 @@
-"""Shows the fields of data whose columns are not recognized, and offers templates. An offer is never trained on.
+"""Builds the error message for data with unrecognized columns: it shows the fields, and suggests templates.
 
-An offer names a field only if no other could have its role, or if its name says so. Otherwise it has a placeholder.
+A suggestion, or *offer*, is only shown and never applied. It names a field only if no other field could have that role,
+or if the field's name implies the role. Otherwise it has a placeholder.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ _Fields = dict[str, list[Any]]
 
 
 def show_and_offer(records: Sequence[Record], task: str | None, option: str = "") -> str:
-    """Return the end of a refusal: each field with a sample, and the ways to train, which begin with `option`."""
+    """Return the end of an error message: each field with a sample, and suggested options, prefixed by `option`."""
     fields = _fields(records)
     width = max(map(len, fields), default=0) + len("{}")
     lines = [f"  {f'{{{path}}}':<{width}}  {_shortened(values[0])}" for path, values in fields.items()]
@@ -89,7 +90,10 @@ def _offers(fields: _Fields, task: str | None) -> Iterator[tuple[str, str]]:
 
 
 def _predicting(texts: Sequence[str], labels: Sequence[str], *, is_sole: bool) -> tuple[str, str]:
-    """The options, and the choices that they leave open. `is_sole` says that nothing else could be learned."""
+    """Return the options that predict a label from a text, and a remark on the choices left to the user.
+
+    `is_sole` says that the data has only one possible target.
+    """
     label = only(labels, _LABEL_NAMES)
     if not _is_named(label, _LABEL_NAMES) and (not is_sole or names.BOOKKEEPING.fullmatch(normalize(label))):
         label = PLACEHOLDER
@@ -112,7 +116,7 @@ def _prompt(texts: Sequence[str]) -> str:
 
 
 def _lists_of_classes(fields: _Fields) -> dict[str, str]:
-    """A value of each field that seems to list several classes."""
+    """Return the fields whose values seem to list several classes, each with one such value."""
     short = {path: list(map(str, values)) for path, values in fields.items() if kinds.are_short(values)}
     return {path: label for path, labels in short.items() if (label := kinds.list_of_classes(labels))}
 
@@ -156,7 +160,10 @@ def _shortened(value: Any) -> str:
 
 
 def _is_usable(path: str, values: Sequence[Any]) -> bool:
-    """The first item of a list stands for all only among answers, which are alternatives."""
+    """Whether a field may be suggested for training, which ids, dates and names of splits may not.
+
+    The first item of a list can represent the list only if the items are answers, which are alternatives.
+    """
     if re.search("[{}`]", path) or ("[0]" in path and not _is_named(path, _ANSWER_NAMES)):
         return False
     name = normalize(path).rpartition(".")[2].removesuffix("[0]")
@@ -168,5 +175,5 @@ def _is_named(path: str, usual_names: Sequence[str]) -> bool:
 
 
 def _could_be_label(path: str, values: Sequence[Any]) -> bool:
-    """In a short file, the classes need not repeat."""
+    """Whether a field could hold classes. A usual name suffices for short values: a small file may repeat none."""
     return kinds.are_classes(values) or (normalize(path) in names.LABEL_COLUMNS and kinds.are_short(values))

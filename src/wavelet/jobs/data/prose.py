@@ -17,11 +17,11 @@ _BY_LINES_OF_PARAGRAPHS = "Each line is one example. To train on the texts betwe
 _BLANK_LINES = re.compile(r"(?<=\n)\s*\n")
 _END_TOKEN = r"<\|end_?of_?text\|>"
 _MARKER = re.compile(rf"^ *(?:</s>|<eo[sd]>|\[eos\]) *$|^ *{_END_TOKEN}|{_END_TOKEN} *$", re.IGNORECASE | re.MULTILINE)
-"""Inside a line, a text may only be speaking of the marker."""
+"""Matches an end-of-text marker at the edge of a line. In the middle of a line, a text may only be mentioning it."""
 
 
 def has_markers(lines: Sequence[str]) -> bool:
-    """Whether markers divide the text otherwise than its lines do."""
+    """Whether end-of-text markers divide the text, other than with one marker on every line or only at the end."""
     num_marked = sum(bool(_MARKER.search(line)) for line in lines if "<" in line or "[" in line)
     is_only_at_end = num_marked == 1 and bool(_MARKER.search(next(filter(str.strip, reversed(lines)))))
     return 0 < num_marked < sum(not line.isspace() for line in lines) and not is_only_at_end
@@ -31,18 +31,18 @@ def marked_texts(text: str, column: str) -> Iterator[Record]:
     """Return the texts between the markers.
 
     Raises:
-        ValueError: one exceeds the limit of an example.
+        ValueError: A text exceeds the size limit of an example.
     """
     return _texts_between(_MARKER, text, column)
 
 
 def paragraphs(text: str, column: str) -> Iterator[Record]:
-    """Return the texts between blank lines, with the same limit."""
+    """Return the texts between blank lines. A text beyond the size limit of an example raises a ValueError."""
     return _texts_between(_BLANK_LINES, text, column)
 
 
 def note_on_lines(lines: Sequence[str]) -> str:
-    """Say that each line is an example, and offer paragraphs if several of them have more than one line."""
+    """Return the note that each line is an example. It suggests ``--paragraphs`` for multi-line paragraphs."""
     runs = (len(list(run)) for is_blank, run in groupby(lines, str.isspace) if not is_blank)
     return _BY_LINES_OF_PARAGRAPHS if sum(length > 1 for length in runs) > 1 else BY_LINES
 

@@ -22,19 +22,22 @@ from wavelet.jobs.data.wrapped import unwrap
 
 _SPACE = re.compile(r"\s*")
 _INDENTED = re.compile(r"\{ *\n")
-"""An object that is meant to have several lines. Elsewhere the parser stops in the line after one that is cut off."""
+"""Matches the start of a pretty-printed JSON object, for which the parser's line number locates an error.
+
+In JSON Lines, the parser reports a truncated line only on the line after it.
+"""
 _FASTTEXT_PREFIX = "__label__"
 _FASTTEXT_LABEL = re.compile(rf"(?<!\S){_FASTTEXT_PREFIX}(\S+)")
 _NUM_CLASSES_SHOWN = 3
 
 
 class FileContents(NamedTuple):
-    """What one or several files hold.
+    """The records and the metadata of one or several data files.
 
     Args:
-        class_names: for each column of class numbers whose names are stored with it, those names.
-        columns_by_file: the columns of each file that has records.
-        notes: sentences that say how plain text was divided into records.
+        class_names: The stored class names of each column of class ids that has them.
+        columns_by_file: The columns of each file that has records.
+        notes: Sentences that say how plain text was divided into records.
     """
 
     records: list[Record]
@@ -47,8 +50,8 @@ def read_files(files: Sequence[Path], wanted: Wanted) -> FileContents:
     """Read all records. `wanted` helps to tell a table from prose.
 
     Raises:
-        ValueError: a file is malformed, or a limit is exceeded.
-        OSError: a file cannot be read.
+        ValueError: A file is malformed, or a limit is exceeded.
+        OSError: A file cannot be read.
     """
     if sum(file.stat().st_size for file in files) > decoding.MAX_FILE_BYTES:
         raise decoding.too_large()
@@ -123,7 +126,7 @@ def _is_json(text: str, lines: Sequence[str]) -> bool:
 
 
 def _rows_of_frame(records: list[Record]) -> list[Record]:
-    """Read the one object that pandas writes for a whole table. Any other records stay as they are."""
+    """Expand a single JSON object that holds a whole table, as pandas writes it. Other records stay as they are."""
     frame = records[0][1] if len(records) == 1 else {}
     rows: list[Any]
     if frame.keys() in ({"columns", "data"}, {"columns", "index", "data"}) and _are_all(list, frame.values()):
@@ -214,10 +217,10 @@ def _json_records(text: str, *, wraps_rows: bool) -> Iterator[Record]:
 
 
 def read_class_folders(files: Sequence[Path], wanted: Wanted, task: str | None) -> FileContents | None:
-    """Return the columns ``text`` and ``label``, or None if the files are laid out in another way.
+    """Read text files in one folder per class as ``text`` and ``label``. Return None for any other layout.
 
     Raises:
-        ValueError: no option says whether the folders are classes, or only divide a corpus.
+        ValueError: No option says whether the folders are classes, or only divide a corpus.
     """
     root = Path(os.path.commonpath([file.absolute().parent for file in files]))
     labels = {file: file.absolute().parent.name for file in files if file.absolute().parent != root}

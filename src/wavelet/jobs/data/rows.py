@@ -18,7 +18,7 @@ def parse_condition(condition: str) -> tuple[str, str]:
     """Split ``COLUMN=VALUE``.
 
     Raises:
-        ValueError: it has another form.
+        ValueError: The column or the value is missing.
     """
     column, _, value = condition.partition("=")
     if not (column.strip() and value.strip()):
@@ -35,8 +35,8 @@ class RowSelection:
     """The records that are still to be trained on.
 
     Attributes:
-        left_out: how many were left out, by the reason in words.
-        filtered: the columns by whose values `drop` has left out rows.
+        left_out: The number of dropped rows for each reason, which is a phrase for the user.
+        filtered: The columns by whose values `drop` has left out rows.
     """
 
     def __init__(self, records: list[Record], source: str) -> None:
@@ -49,7 +49,7 @@ class RowSelection:
         """Leave out the rows that meet a condition of ``--drop-rows``.
 
         Raises:
-            ValueError: no row is left, or none matches although one must.
+            ValueError: No row is left, or none matches although one must.
         """
         column, value = parse_condition(condition)
         reason = f"with {column}={value}"
@@ -57,7 +57,7 @@ class RowSelection:
         matching = {
             id(record)
             for record, cell in zip(self.records, cells, strict=True)
-            if value in (spelling(cell), spelling(record[1].get(column, cell)))  # a list of one, also as it is written
+            if value in (spelling(cell), spelling(record[1].get(column, cell)))  # "x" and "['x']" both match ['x']
         }
         dropped = self._remove(lambda record: id(record) in matching, reason)
         if not self.records:
@@ -76,10 +76,10 @@ class RowSelection:
         self.leave_out(lambda record: is_blank(record[1].get(column)), f"no value for {column!r}")
 
     def leave_out(self, is_lacking: Callable[[Record], bool], lack: str) -> None:
-        """Leave out incomplete rows with a warning. `lack` says what they have, such as ``no answer``.
+        """Drop incomplete rows with a warning. `lack` describes such a row in messages, as in ``no answer``.
 
         Raises:
-            ValueError: every row is incomplete.
+            ValueError: Every row is incomplete.
         """
         total = len(self.records)
         removed = self._remove(is_lacking, f"with {lack}")

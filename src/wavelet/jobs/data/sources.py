@@ -26,7 +26,7 @@ _PROSE = (".txt", ".md")
 
 
 def suffix_of(path: Path) -> str:
-    """Return the suffix that gives a file's format, behind any ``.gz``."""
+    """Return the suffix that gives a file's format, ignoring a final ``.gz``."""
     return Path(path.name.lower().removesuffix(".gz")).suffix
 
 
@@ -36,24 +36,24 @@ def is_table(path: Path) -> bool:
 
 
 def is_beside_data(path: Path) -> bool:
-    """Whether its name says that a file or a folder holds no examples."""
+    """Whether the name of a file or folder says that it holds no examples, as with a README or a hidden file."""
     return bool(_NOT_DATA.fullmatch(path.name))
 
 
 def find_files(sources: Sequence[Path], *, option: str = "--data", without: Collection[Path] = ()) -> list[Path]:
-    """Return the files of all `sources`, those of one folder or pattern in the order of their names.
+    """Return the files of all `sources`. The files of each folder or pattern are sorted by name.
 
     Args:
-        option: the one that named the sources, for remedies.
-        without: the validation files, which a folder or a pattern must not bring into the training data.
+        option: The command-line option that named the sources, for the suggestions in error messages.
+        without: The validation files, which a folder or a pattern must not bring into the training data.
 
     Raises:
-        ValueError: a folder or pattern has no data files, or it is not clear which of them are meant.
+        ValueError: A folder or pattern has no data files, or it is not clear which of them are meant.
     """
     held_out = {file.resolve() for file in without}
     files = []
     for source in sources:
-        found = _in_source(source, option, held_out) or _in_source(source, option, ())  # both may name the same
+        found = _in_source(source, option, held_out) or _in_source(source, option, ())  # the source may be all held out
         if not found:
             raise ValueError(f"{source}: it has no data files: name files that end in {', '.join(SUFFIXES)}.")
         files += found
@@ -61,7 +61,7 @@ def find_files(sources: Sequence[Path], *, option: str = "--data", without: Coll
 
 
 def warn_of_unread_images(sources: Sequence[Path]) -> None:
-    """Name the images in these folders, which have given texts."""
+    """Warn of the images in source folders from which only texts were read."""
     for folder in filter(Path.is_dir, sources):
         files = _walk(folder)
         if images := list(filter(is_image, files)):
@@ -82,7 +82,7 @@ def _in_source(source: Path, option: str, held_out: Collection[Path]) -> list[Pa
 def _matching(pattern: Path, option: str, held_out: Collection[Path]) -> list[Path]:
     files = []
     for path in sorted(map(Path, glob.glob(str(pattern), recursive=True))):  # noqa: PTH207  # it may be absolute
-        if path.is_dir() and "**" not in pattern.parts:  # which reaches the folder's files itself
+        if path.is_dir() and "**" not in pattern.parts:  # "**" already matches the folder's files
             files += _in_folder(path, option, held_out)
         elif path.is_file() and not is_beside_data(path) and path.resolve() not in held_out:
             files.append(path)
@@ -95,7 +95,7 @@ def _in_folder(folder: Path, option: str, held_out: Collection[Path]) -> list[Pa
     if shards := _listed(folder / "state.json", "_data_files"):  # the other Arrow files there are caches
         return [folder / shard["filename"] for shard in shards]
 
-    found = [file for file in _walk(folder) if not is_image(file)]  # which a table may list
+    found = [file for file in _walk(folder) if not is_image(file)]  # images are read only if a table lists them
     files = _of_known_formats(folder, [file for file in found if file.resolve() not in held_out])
     _check_one_split(folder, files, option)
     _check_one_format(folder, files, option)
@@ -152,7 +152,7 @@ def _check_one_split(folder: Path, files: Sequence[Path], option: str) -> None:
 
 
 def _warn_of_mixed_splits(pattern: Path, files: Sequence[Path]) -> None:
-    """The pattern ``**/*`` is how a refusal of the folder says to take all files."""
+    """Warn if a pattern matches training and held-out files. ``**/*`` is exempt: an error suggests it to take all."""
     if len(files) < 2 or pattern.parts[-2:] == ("**", "*"):
         return
     folder = os.path.commonpath([file.absolute().parent for file in files])
@@ -164,7 +164,7 @@ def _warn_of_mixed_splits(pattern: Path, files: Sequence[Path]) -> None:
 
 
 def _check_one_format(folder: Path, files: Sequence[Path], option: str) -> None:
-    """Several formats are usually copies of the same examples, or notes beside them."""
+    """Raise a ValueError if a folder mixes formats, which are usually copies of the same examples, or notes."""
     suffixes = sorted({suffix_of(file) for file in files})
     if len(suffixes) > 1:
         groups = ([file for file in files if suffix_of(file) == suffix] for suffix in suffixes)

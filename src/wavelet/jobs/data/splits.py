@@ -1,4 +1,4 @@
-"""Stops at rows that a column marks as held out for evaluation, whichever columns are trained on."""
+"""Guards against training on test data, by detecting columns that mark rows as held out for evaluation."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def _check_field(rows: RowSelection, path: str, ignoring: str, source: str) -> N
 
 
 def _few_spellings(values: Iterable[Any]) -> list[str]:
-    """The different values, of which a blank one is empty. There are none if they could not name splits."""
+    """Return the distinct normalized values, with "" for a blank, or an empty list if they cannot name splits."""
     different: dict[Any, None] = {}
     for value in values:
         if isinstance(value, list | dict) or len(different) > _MAX_SPLITS:

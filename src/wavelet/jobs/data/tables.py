@@ -22,14 +22,14 @@ _MAX_NAME_LENGTH = 24  # a longer cell in the first line is more likely a text t
 
 
 class Wanted(NamedTuple):
-    """What the options say about a file's columns.
+    """What the command-line options say about a file's columns and layout.
 
     Args:
-        columns: those that are named for a role.
-        of_templates: for each field of a template, the names that its column could have.
-        whole_lines: whether a text file is prose even if its lines look like a table's.
-        rows_in: where the rows are inside a JSON object.
-        paragraphs: whether blank lines divide a text file into examples.
+        columns: The columns that the user has named for each role.
+        of_templates: For each field of a template, the names that its column could have.
+        whole_lines: Whether a text file is prose even if its lines look like a table's.
+        rows_in: Where the rows are inside a JSON object.
+        paragraphs: Whether blank lines divide a text file into examples.
     """
 
     columns: Columns
@@ -39,7 +39,7 @@ class Wanted(NamedTuple):
     paragraphs: bool = False
 
     def groups(self) -> list[Sequence[str]]:
-        """A header must have a name from each of these."""
+        """Return groups of alternative column names. A header must have one name from each group."""
         return [*((name,) for name in self.columns.names()), *self.of_templates]
 
     def is_numbered(self) -> bool:
@@ -100,7 +100,7 @@ def _known_header(lines: Sequence[str], wanted: Wanted, *, is_table: bool, has_t
         if header := _find_header(lines, names_wanted):
             return header
     header = _find_header(lines, [names.CHAT_COLUMNS]) if is_table and not groups else None
-    if header and "[" in "".join(lines[header[0] + 1 : header[0] + _HEADER_SEARCH_LINES]):  # or it is a class's name
+    if header and "[" in "".join(lines[header[0] + 1 : header[0] + _HEADER_SEARCH_LINES]):  # else it is a class label
         return header
     return None
 
@@ -171,7 +171,10 @@ def _delimiter(lines: Sequence[str]) -> str:
 
 
 def _no_header(rows: Sequence[Sequence[str]], problem: str, *, could_be_prose: bool) -> str:
-    """Offer the first row as the header if it could be one, and the numbers of the columns in any case."""
+    """Return the error message for a table without a recognized header.
+
+    It suggests the first row as the header if that is plausible, and the columns' numbers in any case.
+    """
     first, *body = (row for row in rows if len(row) == len(rows[0]))
     numbered = [("", {str(number): cell for number, cell in enumerate(row, 1)}) for row in (first, *body)]
     is_like_data = any(cell == row[index] for row in body for index, cell in enumerate(first) if cell)

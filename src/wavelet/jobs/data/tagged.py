@@ -10,7 +10,7 @@ from wavelet._utils.text.terminal import command_line
 from wavelet.jobs.data import forms
 from wavelet.jobs.data.values import Record, as_number, spread
 
-MOST_LINES = 0.9  # which allows for a header and a few stray lines
+MOST_LINES = 0.9  # the share of lines that must agree, which allows for a header and a few stray lines
 OR_WHOLE_LINES = "To train on the whole lines, give `--task lm`"
 
 _MIN_LINES_BESIDE_A_STRAY = 6  # a short file may have a title too, but fewer lines could agree by chance
@@ -67,7 +67,7 @@ def labelled_lines(lines: Sequence[str], pattern: re.Pattern[str]) -> Iterator[R
 
 
 def has_labels(lines: Sequence[str], pattern: re.Pattern[str]) -> ValueError:
-    """The error for lines that `pattern` divides, with the options that read them."""
+    """Return the error for lines in which `pattern` finds labels. It names the options that read those labels."""
     text, label = str(pattern.groupindex["text"]), str(pattern.groupindex["label"])
     place, cells = next(record for record in labelled_lines(lines, pattern) if record[1])
     options = command_line(["--text", f"{{{text}}}", "--label", f"{{{label}}}"])
@@ -88,7 +88,7 @@ def check_words_have_no_tags(lines: Sequence[str], *, could_be_prose: bool) -> N
 
 
 def _sample(lines: Sequence[str]) -> list[str]:
-    """Comments stand between the examples of CoNLL-U and PubMed RCT."""
+    """Return a sample of the non-blank lines, without comment lines such as those of CoNLL-U and PubMed RCT."""
     filled = [line.strip() for line in spread([line for line in lines if line.strip()])]
     return [line for line in filled if not line.startswith(("# ", "##", "-DOCSTART-"))] or filled
 
@@ -112,10 +112,10 @@ def _are_labels(matches: Sequence[re.Match[str]], pattern: re.Pattern[str]) -> b
 
 
 def _stand_apart(matches: Sequence[re.Match[str]], pattern: re.Pattern[str]) -> bool:
-    """Whether the first or last words are no part of their sentences, although only a space divides them."""
+    """Whether the first or last word of each line is a label, although only a space separates it from the text."""
     pairs = {(match["label"], match["text"]) for match in matches}
     counts = Counter(label for label, _ in pairs)
-    if len({word for _, text in pairs for word in text.split()}) <= len(counts):  # the rest says no more than they do
+    if len({word for _, text in pairs for word in text.split()}) <= len(counts):  # no more words than labels
         return False
     if sum(count for label, count in counts.items() if _FUNCTION_WORD.fullmatch(label.lower())) > len(pairs) / 2:
         return False
@@ -124,7 +124,7 @@ def _stand_apart(matches: Sequence[re.Match[str]], pattern: re.Pattern[str]) -> 
             return True
         if sum(label.istitle() and not text[0].isupper() for label, text in pairs) > len(pairs) / 2:
             return False
-    elif len({(label, text.split()[-1]) for label, text in pairs}) < 2 * len(counts):  # they end fixed phrases
+    elif len({(label, text.split()[-1]) for label, text in pairs}) < 2 * len(counts):  # the words end fixed phrases
         return False
     return sum(count for count in counts.values() if count > 1) >= MOST_LINES * len(pairs)  # prose has rare words
 

@@ -27,13 +27,13 @@ class UnknownField(ValueError):
 
 
 class _Field(NamedTuple):
-    """What stands between one pair of braces, and the keys and indexes that lead to its value."""
+    """A field of a template: its text with the braces, and the keys and indexes that lead to its value."""
 
     written: str
     steps: tuple[_Step, ...]
 
     def columns(self) -> list[str]:
-        """The names that its column could have, since a name may contain dots."""
+        """Return the possible names of the field's column. There can be several, since a name may contain dots."""
         return _keys_at_start(self.steps)
 
 
@@ -41,7 +41,7 @@ class Template:
     """Text with fields in braces. ``{{``, ``}}``, ``\\n``, ``\\t`` and ``\\\\`` stand for one character each.
 
     Raises:
-        ValueError: a brace is not matched, or a field is empty.
+        ValueError: A brace is not matched, or a field is empty.
     """
 
     def __init__(self, text: str, option: str) -> None:
@@ -51,24 +51,24 @@ class Template:
         self._fields = [part for part in self._parts if isinstance(part, _Field)]
 
     def has_fields(self) -> bool:
-        """Whether its text depends on the record."""
+        """Whether the template has any field, so that its text depends on the record."""
         return bool(self._fields)
 
     def column(self) -> str:
-        """The column that holds its values: an existing one if the template only names that, and otherwise `name`."""
+        """Return the column with the template's values: ``x`` if the template is just ``{x}``, and else `name`."""
         is_one_name = self._parts == self._fields and [len(field.steps) for field in self._fields] == [1]
         return self._fields[0].columns()[0] if is_one_name else self.name
 
     def needed_columns(self) -> list[list[str]]:
-        """For each field, the names of which a table's header must have one."""
+        """Return the possible column names of each field. A table's header must have one name per field."""
         return [field.columns() for field in self._fields]
 
     def fill(self, records: Sequence[Record], class_names: Mapping[str, Sequence[str]], source: str) -> None:
-        """Add the column `name` to the records. It is blank where all fields are.
+        """Render the template into a new column `name` of each record. The value is blank if all fields are blank.
 
         Raises:
-            UnknownField: a field is blank in every record.
-            ValueError: a field holds several values.
+            UnknownField: A field is blank in every record.
+            ValueError: A field holds several values.
         """
         num_blank = Counter[str]()
         incomplete = []
@@ -120,7 +120,7 @@ def paths_in(column: str) -> list[str]:
 
 
 def values_at(records: Sequence[Record], path: str) -> Iterator[Any]:
-    """Return each record's value of a column, or of a field such as ``meta.split``. A list of one gives its item."""
+    """Yield each record's value of a column, or of a field such as ``meta.split``. One-item lists are unwrapped."""
     column, steps = normalize(path), _steps(as_written(path))
     for _, values in records:
         value = values.get(column) if column in values or len(steps) < 2 else _follow(values, steps)

@@ -1,7 +1,7 @@
-"""Stops at a column or message field that is not trained on, if it could change what an example means.
+"""Rejects data in which an unused column or message field could change what an example means.
 
-A column stops the command unless it is known to be harmless. Once the user has named the text column, the others are
-ignored on purpose, and only those that are known to matter stop it.
+An unused column is an error unless it is known to be harmless. Once the user has named the text column, the other
+columns count as ignored on purpose, and only a column that is known to matter is an error.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from wavelet.jobs.data.offers import only
 from wavelet.jobs.data.values import Record, as_number, filled, is_blank, is_messages, spelling, spread, text_in
 
 _GROUPS = ("category", "subject", "topic", "domain", "task", "type", "level", "difficulty")
-"""These sort prompts. Beside a class they may say what the class is about, as the topic of a stance does."""
+"""Columns that only categorize prompts. In classification they can matter, as the topic of a stance does."""
 _ASPECTS = ("aspect", "target", "term", "entity", "span")
-"""These quote the part of a text that its class is about."""
+"""Columns that quote the part of a text that its class is about."""
 _VERDICTS = ("label", "correct", "is_correct", "weight")
 """Columns in which 0 marks an answer that must not be learnt."""
 _MAX_NOTE_LENGTH = 40  # characters: enough for a date or a name, and little for a sentence
@@ -33,11 +33,11 @@ _Samples = dict[str, Sequence[Any]]
 def check_columns(
     records: Sequence[Record], unused: Sequence[str], chosen: Columns, *, generates: bool, is_named: bool
 ) -> None:
-    """Raise a ValueError, with the options that decide, if one of the `unused` columns could matter.
+    """Raise a ValueError if an `unused` column could matter. The message has the options that use or ignore it.
 
     Args:
-        generates: whether the model learns to write answers.
-        is_named: whether the user has named the text column.
+        generates: Whether the model learns to write answers.
+        is_named: Whether the user has named the text column.
     """
     doubtful = []
     for name in unused:
@@ -65,7 +65,7 @@ def message_fields(records: Sequence[Record], columns: Collection[str]) -> dict[
 
 
 def check_fields(fields: dict[str, list[Any]]) -> None:
-    """Raise a ValueError, with the options that decide, if one of these unused message fields could matter."""
+    """Raise a ValueError if an unused message field could matter, with the options that use or ignore it."""
     doubtful = []
     for name, values in fields.items():
         given = [value for value in values if not is_blank(value)]
@@ -177,7 +177,7 @@ def _explain(records: Sequence[Record], doubtful: Sequence[str], chosen: Columns
 
 
 def _uses(records: Sequence[Record], name: str, doubtful: Sequence[str], chosen: Columns, generates: bool) -> list[str]:
-    """The ways to train with a column whose name says what it is for."""
+    """Return suggestions for training with an unused column whose name says what it is for."""
     values, rest = filled(records, name), _ignoring(doubtful, but=name)
     is_chat = any(map(is_messages, filled(records, chosen.text or "")))
     if generates and name in names.REASONING_COLUMNS:
@@ -232,7 +232,10 @@ def _second_text(samples: _Samples, doubtful: Sequence[str], chosen: Columns) ->
 
 
 def _using_decisions(records: Sequence[Record], name: str, chosen: Columns, rest: str) -> str:
-    """If all rows propose the same label, the decision is the class. Otherwise only the accepted labels are right."""
+    """Suggest the options for a column of an annotator's accept and reject decisions.
+
+    If all rows propose the same label, the decision is the class. Otherwise only the accepted labels are right.
+    """
     is_one_label = len(set(map(spelling, filled(records, chosen.label or "")))) == 1
     unwanted = set(map(spelling, filled(records, name))) - {"accept", *(["reject"] if is_one_label else [])}
     dropping = "".join(f" --drop-rows {_quoted(name)}={value}" for value in sorted(unwanted))

@@ -1,4 +1,4 @@
-"""Records, and the ways to read one of their values."""
+"""Defines `Record`, one row of a data file, and the helpers that inspect and convert its values."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _Item = TypeVar("_Item")
 _NUM_SAMPLED = 1000
 
 Record = tuple[str, dict[str, Any]]
-"""A place such as ``line 3``, and the values there by normalized column name."""
+"""A row's location for messages, such as ``line 3``, and its values by normalized column name."""
 
 
 def columns_of(records: Sequence[Record]) -> list[str]:
@@ -56,7 +56,7 @@ def parsed_cell(value: Any) -> Any:
 
 
 def spread(items: Sequence[_Item]) -> Sequence[_Item]:
-    """Return a sample from all parts, beginning with the first item, since a file may be sorted by its label."""
+    """Return an evenly spaced sample that begins with the first item, since a file may be sorted by its label."""
     return items[:: math.ceil(len(items) / _NUM_SAMPLED) or 1]
 
 
@@ -64,7 +64,7 @@ def string_at(record: Record, column: str) -> str:
     """Return one value with its outer whitespace, which matters in an answer such as indented code.
 
     Raises:
-        ValueError: it is not a single string or number.
+        ValueError: The value is not a single string or number.
     """
     place, value = record[0], record[1][column]
     if isinstance(value, list | dict):

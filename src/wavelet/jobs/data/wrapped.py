@@ -26,7 +26,7 @@ def unwrap(records: list[Record], rows_in: RowsIn) -> list[Record]:
     """Return the rows inside one file's records. Validation data may have a list of its own, or none.
 
     Raises:
-        ValueError: there is no such list.
+        ValueError: The file has no such list, or it is not clear which list is for validation.
     """
     rows = _rows_at(records, rows_in.path)
     if rows and not (rows_in.is_validation and TRAINING.search(normalize(rows_in.path))):
@@ -92,7 +92,7 @@ def _rows_at(records: Sequence[Record], path: str) -> list[Record]:
 
 
 def _descend(value: Any, keys: Sequence[str], inherited: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """A row inside other rows inherits their fields, as a question of SQuAD needs its paragraph."""
+    """Yield the rows that `keys` lead to. Nested rows inherit outer fields, as a SQuAD question needs its context."""
     if isinstance(value, dict):
         fields = _columns(value)
         for length in range(1, len(keys) + 1):  # a key may contain dots
