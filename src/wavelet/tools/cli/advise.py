@@ -1,4 +1,4 @@
-"""`wavelet advise`: measures the plain loop, one wave and two, and says what to use and what it gains."""
+"""`wavelet advise`: times a job with the plain loop, one wave and the default, and recommends one of them."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ NAMES = {"plain": "ordinary loop", 1: "one wave", 2: "two waves"}
 """The systems, as the JSON names them."""
 _ROWS = {"plain": "plain loop", 1: "one wave", 2: "default"}
 WORTH_IT = 1.03
-"""Less than this is within what such a short comparison can tell."""
+"""The smallest speedup that such a short comparison can tell from noise."""
 
 
 def advise(
@@ -115,7 +115,7 @@ def advise(
         ]
         advice = {"systems": systems, "advice": sentence, "use": str(use), "gain": gain, "pays_from": pays_from}
         advice["learning_rates"] = {"of": title, "largest": stable_rates}
-        advice["budgets"] = [each.to_json() for each in tradeoff]
+        advice["budgets"] = [trial.to_json() for trial in tradeoff]
         target.write({"command": "advise", **about(loaded, seed), **advice})
     table = Table(loaded.name, ("", "samples/s", "× plain", "schedule"), numbers=("samples/s", "× plain"))
     for system, rate in rates.items():
@@ -135,10 +135,10 @@ def advise(
 
 
 def _largest_rates(job: Job) -> tuple[dict[str, list[float]], str]:
-    """For each update rule the largest learning rate with two and with three waves, and in what it is given.
+    """Return each update rule's largest stable learning rates with two and three waves, and the table's title.
 
-    What the loss allows is known for SGD alone. Others scale the curvature too, and there the rate is given only as a
-    fraction of the plain loop's largest stable rate.
+    Absolute rates can be estimated only for SGD. Other optimizers rescale the curvature, so their rates are given as
+    fractions of the plain loop's largest stable rate.
     """
     import torch
 
@@ -163,10 +163,10 @@ def _largest_rates(job: Job) -> tuple[dict[str, list[float]], str]:
 
 
 def judge(rates: dict[Any, float], schedules: dict[Any, Schedule] | None = None) -> tuple[Any, float, str]:
-    """What to use, what it gains over the plain loop, and the sentence that says so.
+    """Return the recommended system's key in `NAMES`, its speedup over the plain loop, and the advice in words.
 
     Args:
-        schedules: what the engines ran. Without them, the default is taken to have run two waves.
+        schedules: The schedule that each engine ran. If None, the default is assumed to have run two waves.
     """
     if schedules and schedules[2].waves == 1:
         return _judge_one_wave(rates[2] / rates["plain"], schedules[2])
@@ -184,7 +184,7 @@ def judge(rates: dict[Any, float], schedules: dict[Any, Schedule] | None = None)
 
 
 def _judge_one_wave(gain: float, schedule: Schedule) -> tuple[Any, float, str]:
-    """The advice where the default ran no second wave, so that no timing says anything about two."""
+    """Return what `judge` does for a default that ran only one wave, so that two waves were never timed."""
     if schedule.microbatches == 1 and not schedule.trimmed:
         return (
             "plain",
@@ -203,7 +203,7 @@ def _judge_one_wave(gain: float, schedule: Schedule) -> tuple[Any, float, str]:
 def _measure(
     job: Job, seconds: float, systems: Sequence[Any] = tuple(NAMES)
 ) -> tuple[dict[Any, float], dict[Any, Schedule]]:
-    """Samples a second of each, and the schedule of each engine's last batch."""
+    """Return each system's samples per second, and the schedule of each engine's last batch."""
     from wavelet.engine.autotune import ROUNDS, compare
 
     done = itertools.count(1)
@@ -211,14 +211,14 @@ def _measure(
     factories = {system: make for system, make in _systems(job, schedules).items() if system in systems}
     with measuring(f"{job.name}, {job.samples_per_batch} samples a batch", ROUNDS * len(factories)) as bar:
         batches = first_batches(job, 16)
-        found = compare(factories, job.model, job.optimizer, None, batches, seconds, lambda: bar.update(next(done)))
-    return {system: rate * job.samples_per_batch for system, rate in found.items()}, schedules
+        rates = compare(factories, job.model, job.optimizer, None, batches, seconds, lambda: bar.update(next(done)))
+    return {system: rate * job.samples_per_batch for system, rate in rates.items()}, schedules
 
 
 def _try_larger_batches(job: Job, seconds: float, load: Callable[[int], Job]) -> tuple[int | None, str]:
-    """The smallest batch with which two waves pay, if one does, and a sentence.
+    """Try larger batches. Return the first size at which two waves pay, or None, and a sentence for the advice.
 
-    Parts of a batch cost more a sample than the whole, but less so the larger it is.
+    Microbatches cost more per sample than a whole batch, but this overhead shrinks as the batch grows.
     """
     tried = 0
     for size in (2 * job.samples_per_batch, 4 * job.samples_per_batch, 8 * job.samples_per_batch):
@@ -233,7 +233,7 @@ def _try_larger_batches(job: Job, seconds: float, load: Callable[[int], Job]) ->
 
 
 def _systems(job: Job, schedules: dict[Any, Schedule]) -> dict[Any, Any]:
-    """What makes each system's loop. An engine leaves its schedule in `schedules` when it ends."""
+    """Return a factory for each system's loop. An engine stores its last schedule in `schedules` when it ends."""
 
     from wavelet.jobs.loops import PlainLoop, WavesLoop
 

@@ -30,10 +30,10 @@ from wavelet.tools.report.meters import seconds_of
 from wavelet.tools.report.simulation import rate_text
 
 WARM_UP = 4
-"""Steps that are not timed. An asynchronous rule returns from its first ones before anything has been sent."""
+"""The number of untimed steps. An asynchronous rule returns from its first steps before anything has been sent."""
 MIN_PERIODS = 3
 MIN_GAIN = 1.1
-"""A short run cannot resolve less, so a candidate must gain this much over one that changes the training less."""
+"""The speedup that a candidate needs over one that changes the training less. A short run cannot resolve less."""
 _EVALUATION_BATCHES = 8
 _MIN_BYTES, _MAX_BYTES = 2**16, 2**25
 _REPEATS = 3
@@ -44,11 +44,11 @@ class CandidateRun:
     """A short run of one candidate from the job's initial weights. It is the same on all ranks.
 
     Args:
-        system: its name in the table.
-        options: the engine's arguments.
-        seconds: per step, on the slowest rank.
-        loss: after the run.
-        failure: why the job cannot train like this.
+        system: The candidate's name in the table.
+        options: The engine's arguments.
+        seconds: The time per step on the slowest rank.
+        loss: The loss after the run, averaged over the ranks.
+        failure: The error message if the job cannot train with these options.
     """
 
     system: str
@@ -66,14 +66,14 @@ def advise_ranks(load: Callable[[], Job], steps: int, tolerance: float) -> dict[
     """Print the advice, and return its JSON fields. ``load`` makes the job anew for each run.
 
     Raises:
-        CommandError: the model synchronizes itself, or the ranks have the same data.
+        CommandError: DDP or FSDP wraps the model, or all ranks have the same first batch.
     """
     job = load()
     parameters = list(job.model.parameters())
-    is_wrapped = any(isinstance(each, DistributedDataParallel) for each in job.model.modules())
-    if is_wrapped or any(hasattr(each, "device_mesh") for each in parameters):
+    is_wrapped = any(isinstance(module, DistributedDataParallel) for module in job.model.modules())
+    if is_wrapped or any(hasattr(parameter, "device_mesh") for parameter in parameters):
         raise CommandError("DDP and FSDP synchronize the ranks themselves: give a job whose model is not wrapped")
-    fields, size = about(job, job.seed), sum(each.nbytes for each in parameters if each.requires_grad)
+    fields, size = about(job, job.seed), sum(parameter.nbytes for parameter in parameters if parameter.requires_grad)
     seed_rank(job.seed)
     source = noted(LoaderPosition(job.loader))
     batches = list(itertools.islice(source, steps))
@@ -112,7 +112,9 @@ def advise_ranks(load: Callable[[], Job], steps: int, tolerance: float) -> dict[
         sentence += " The link does not explain this gain; it may come from uneven ranks or a busy machine."
     title = f"{'Training' if later else 'Validation'} loss after {steps} steps, from {significant(initial_loss)}"
     show(_table(title, results, alone, initial_loss))
-    print(*(f"{each.system} cannot run: {each.failure}" for each in results if each.failure), sentence, sep="\n")
+    print(
+        *(f"{result.system} cannot run: {result.failure}" for result in results if result.failure), sentence, sep="\n"
+    )
     samples = sum(gather(fields["samples_per_batch"]))
     return fields | {
         "ranks": cluster.num_ranks,
@@ -121,8 +123,9 @@ def advise_ranks(load: Callable[[], Job], steps: int, tolerance: float) -> dict[
         "initial_loss": initial_loss,
         "compute_seconds": alone.seconds,
         "systems": [
-            asdict(each) | {"samples_per_second": samples / each.seconds, "cost": each.cost(default, initial_loss)}
-            for each in results
+            asdict(result)
+            | {"samples_per_second": samples / result.seconds, "cost": result.cost(default, initial_loss)}
+            for result in results
         ],
         "use": chosen.system,
         "gain": default.seconds / chosen.seconds,
@@ -144,7 +147,7 @@ def candidates(period: int) -> dict[str, dict[str, Any]]:
 def run_candidate(
     job: Job, candidate: CandidateRun, batches: Sequence[Any], later: Sequence[Any] | None, period: int
 ) -> CandidateRun:
-    """Train all batches and time the last whole periods. The loss is that of ``later``, or of the validation data."""
+    """Train on all batches, and time the last whole periods. Then evaluate on ``later``, or on validation data."""
     seed_rank(job.seed)
     timed, ends, failure = (len(batches) - WARM_UP) // period * period, [], None
     dist.barrier()
@@ -174,14 +177,14 @@ def recommend(results: Sequence[CandidateRun], initial_loss: float, tolerance: f
             f"against {significant(default.loss)} (cost {run.cost(default, initial_loss):+.1%})"
         )
 
-    allowed = [each for each in results if each.cost(default, initial_loss) <= tolerance]
-    chosen = next(each for each in allowed if each.seconds <= MIN_GAIN * min(other.seconds for other in allowed))
+    allowed = [run for run in results if run.cost(default, initial_loss) <= tolerance]
+    chosen = next(run for run in allowed if run.seconds <= MIN_GAIN * min(other.seconds for other in allowed))
     if chosen is default:
         sentence = f"Keep the default: nothing is clearly faster at a cost of at most {tolerance * 100:g}%."
     else:
         arguments = ", ".join(f"{name}={value!r}" for name, value in chosen.options.items())
         sentence = f"Use {arguments}: {describe(chosen)}."
-    fastest = min((each for each in results if math.isfinite(each.loss)), key=lambda each: each.seconds)
+    fastest = min((run for run in results if math.isfinite(run.loss)), key=lambda run: run.seconds)
     if MIN_GAIN * fastest.seconds < chosen.seconds:
         sentence += f" Beyond --tolerance, {fastest.system} has {describe(fastest)}."
     return chosen, f"{sentence} The cost is the share of the default's decrease in loss that is lost in this short run."
@@ -197,7 +200,7 @@ def _table(title: str, results: Sequence[CandidateRun], alone: CandidateRun, ini
 
     columns = ("", "ms/step", "× default", "loss", "cost")
     table = Table(title, columns, numbers=columns[1:])
-    for candidate in (each for each in results if not each.failure):
+    for candidate in (run for run in results if not run.failure):
         cost = candidate.cost(results[0], initial_loss)
         table.row(*speed(candidate), significant(candidate.loss), f"{cost:+.1%}" if math.isfinite(cost) else "–")
     table.section()
@@ -206,7 +209,7 @@ def _table(title: str, results: Sequence[CandidateRun], alone: CandidateRun, ini
 
 
 def measure_cluster(device: torch.device | str = "cpu", seconds: float = 0.25) -> Cluster:
-    """Describe two or more ranks as a ring with the measured bandwidth and latency. All get the same result.
+    """Measure the link between two or more ranks, and model them as a ring. All ranks get the same result.
 
     Messages grow until one takes ``seconds``, so that a slow link is not kept busy for long.
     """

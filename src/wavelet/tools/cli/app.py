@@ -37,7 +37,7 @@ UsageError: type[Exception] = typer.BadParameter.__mro__[1]
 
 
 def _without_types_of_switches(parameters: list[Any]) -> list[Any]:
-    """Some versions of typer show ``<bool>`` beside a switch, as if it took a value."""
+    """Clear the metavar of flags, since some versions of typer show ``<bool>`` as if a flag took a value."""
     for parameter in parameters:
         if getattr(parameter, "is_flag", False):
             parameter.metavar = ""
@@ -80,11 +80,11 @@ def wavelet(
 
 
 def run(arguments: Sequence[str] | None = None) -> int:
-    """Run a command (of `sys.argv` by default).
+    """Run the command in `arguments`, or by default in `sys.argv`.
 
     Returns:
-        0 when it is done, 1 when the run failed, 2 when what was asked makes no sense, 130 after Ctrl-C,
-        143 after SIGTERM or 129 after SIGHUP under ``--save`` or ``--output``.
+        The exit code: 0 on success, 1 if the run failed, 2 for a usage error, and 130 after Ctrl-C. Under ``--save`` or
+        ``--output`` it is 143 after SIGTERM and 129 after SIGHUP.
     """
     for stream in (sys.stdout, sys.stderr):
         tolerate_any_character(stream)
@@ -115,7 +115,7 @@ def run(arguments: Sequence[str] | None = None) -> int:
 
 @contextmanager
 def _own_warnings_as_sentences() -> Iterator[None]:
-    """They are for the user, who has no use for their place in the code."""
+    """Print Wavelet's warnings and plain UserWarnings without their file and line, which do not help the user."""
 
     def write(message: Warning | str, category: type[Warning], *place: Any) -> None:
         own = category is UserWarning or issubclass(category, WaveletWarning)

@@ -167,13 +167,13 @@ def _rows(text: str | None, compile: bool | None, *, demo: bool) -> list[str]:
 
 
 def _check_ranks(ranks: int | None, rate: str | None, others: Sequence[str]) -> None:
-    """Whether these go together.
+    """Validate ``--ranks`` and ``--rate``.
 
     Args:
-        others: options that were given and that say nothing about ranks.
+        others: The options on the command line that cannot be combined with ``--ranks``.
 
     Raises:
-        CommandError: they do not, or there can be no links of a rate here.
+        CommandError: The options conflict, the rate is malformed, or this machine cannot limit the bandwidth.
     """
     if ranks is None:
         if rate is not None:

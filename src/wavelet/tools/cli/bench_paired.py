@@ -1,4 +1,4 @@
-"""`wavelet bench` in paired rounds: pretrained models, ``--rows``, and the demo."""
+"""The paired mode of `wavelet bench`, where systems take turns: for pretrained models, ``--rows`` and the demo."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from wavelet.tools.report.progress import Bar, measuring
 
 _OFFLINE_DEMO = "char-gpt"
 _STANDARD_ERRORS = 1.96
-"""Of a 95% interval."""
+"""The half-width of a 95% confidence interval, in standard errors."""
 _GAINS = {
     "tuning": "Gain from tuning",
     "skipping": "Gain from skipping and the rest of the fast path",
@@ -32,7 +32,7 @@ _GAINS = {
 
 
 def demo_job() -> str:
-    """The pretrained demo job if its model can be had, else a built-in one."""
+    """Return the name of the pretrained demo job, or of a built-in job if the pretrained model cannot be loaded."""
     print("Loading pretrained MiniLM (a download of 90 MB the first time).", flush=True)
     with refusing(ValueError):
         try:
@@ -46,7 +46,7 @@ def demo_job() -> str:
 
 
 def default_steps(job: str) -> int:
-    """Batches in a round."""
+    """Return a job's default number of batches per round."""
     return suite.JOBS[job].steps if job in suite.JOBS else 20 if job in names() else 2
 
 
@@ -87,7 +87,7 @@ def _advance(bar: Bar, task: PairedTask, done: dict[str, int], row: str, event: 
 
 
 def show_job(job: dict[str, Any]) -> None:
-    """The table of one job, and what follows from it."""
+    """Print one job's table of speed and memory, followed by its failures, gains and schedule."""
     rows = job["rows"]
     columns = ("per s", "speed", "low–high", "MiB", "memory", "limit")
     batches = "1 batch" if job["steps"] == 1 else f"{job['steps']} batches"
@@ -114,7 +114,7 @@ def show_job(job: dict[str, Any]) -> None:
 
 
 def show_losses(job: dict[str, Any]) -> None:
-    """What each row has learned."""
+    """Print each system's training losses, validation loss and accuracy."""
     columns = ("first round", "last round", "validation", "accuracy")
     table = Table("Loss on the same batches", ("system", *columns), numbers=columns)
     for name, row in job["rows"].items():
@@ -137,7 +137,7 @@ def describe_chance(accuracy: float, num_samples: int) -> str:
 
 
 def _wilson_interval(share: float, num_samples: int) -> tuple[float, float]:
-    """Unlike the share plus or minus its standard errors, it does not shrink to a point at 0% and 100%."""
+    """Return the 95% Wilson score interval. Unlike the normal approximation, it is not a point at 0% and 100%."""
     weight = _STANDARD_ERRORS**2 / num_samples
     center = (share + weight / 2) / (1 + weight)
     margin = math.sqrt(weight * share * (1 - share) + weight**2 / 4) / (1 + weight)
@@ -145,7 +145,7 @@ def _wilson_interval(share: float, num_samples: int) -> tuple[float, float]:
 
 
 def show_means(means: dict[str, Any]) -> None:
-    """The geometric means, if there are several jobs."""
+    """Print the geometric means, if there are several jobs."""
     if len(means["jobs"]) < 2:
         return
     columns = ("speed", "memory", "limit")

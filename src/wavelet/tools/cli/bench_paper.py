@@ -37,11 +37,13 @@ def bench_paper(
     rounds: int | None,
     target: JsonFile | None,
 ) -> None:
-    """Run both experiments, or ``only`` one, on these models, or on all. Each rewrites the JSON file.
+    """Run both experiments, or ``only`` one, on the models in ``names``, or on all models if it is empty.
+
+    The JSON file is rewritten after each experiment.
 
     Raises:
-        CommandError: a model or the device is unknown, or no model could be built.
-        RunFailed: an experiment has, after all others have run.
+        CommandError: A model or the device is unknown, or no model could be built.
+        RunFailed: An experiment has failed. This is raised only after all the others have run.
     """
     for name in names:
         if name not in MODELS:
@@ -97,7 +99,7 @@ def means_of(results: Sequence[Mapping[str, Any]]) -> dict[str, float]:
 def _tasks(
     names: Mapping[str, None], device: str, ranks: int | None, batch_size: int | None, rounds: int
 ) -> Iterator[PaperTask]:
-    """All cores of a CPU stand for one GPU, unless there are to be several ranks."""
+    """Yield a task per experiment and model. A CPU's cores together stand for one GPU, or are divided among ranks."""
     if device not in ("cpu", "cuda"):
         raise CommandError(f"--paper takes --device cpu or cuda, not {device}: CUDA_VISIBLE_DEVICES chooses the GPUs")
     choose_device(device)
@@ -119,10 +121,10 @@ def _tasks(
 
 
 def _fitted_to_gpus(task: PaperTask) -> PaperTask:
-    """Return the task with batches that are computed to fit the smallest of its GPUs."""
+    """Return the task with a batch size that is estimated to fit the smallest of its GPUs."""
     try:
         need = gpu_need(MODELS[task.model], task.ranks, is_partitioned=task.experiment == MODEL_PARALLEL)
-    except ImportError:  # its worker says what is missing
+    except ImportError:  # the task's worker process reports the missing package
         return task
     gpu_bytes = min(torch.cuda.get_device_properties(rank).total_memory for rank in range(task.ranks))
     samples = need.fitted(task.samples, gpu_bytes)

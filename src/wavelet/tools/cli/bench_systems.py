@@ -45,13 +45,13 @@ _WARMUP_OF_A_RANK = 12
 
 @dataclass(frozen=True)
 class BenchSetting:
-    """What all jobs have in common.
+    """The benchmark settings that all jobs share.
 
     Args:
-        systems: of all jobs; none where they are chosen for each, as DDP's best buckets over ranks are.
-        seconds: of a timed run, about; None: `steps` are given.
-        steps: timed batches, of each rank; None: `seconds` are given.
-        period: updates of the longest strategy's; 1 without any.
+        systems: The systems to compare. It is empty if they are chosen per job, as when DDP's bucket size is tuned.
+        seconds: The approximate duration of a timed run, or None if `steps` is given.
+        steps: The number of timed batches per rank, or None if `seconds` is given.
+        period: The longest synchronization period among the strategies, in updates, or 1 without strategies.
     """
 
     systems: Sequence[System]
@@ -99,7 +99,7 @@ def systems_on_device(
     *,
     demo: bool,
 ) -> list[System]:
-    """The systems of a table for one device. The arguments are the command's options."""
+    """Return the systems to compare on one device. The arguments are the command's options."""
     chosen = choose_device(device)
     others = names_in("--against", against or ("plain,ddp" if chosen == "cpu" else "plain"), ("plain", "ddp"))
     if chosen != "cpu" and "ddp" in others:
@@ -115,12 +115,12 @@ def systems_on_device(
 
 
 def _thread_counts() -> list[int]:
-    """The plain loop's: one, PyTorch's own choice, and every core."""
+    """Return the thread counts to try for the plain loop: one, PyTorch's default, and all cores."""
     return sorted({1, torch.get_num_threads(), available_cores()})
 
 
 def allocators_in(text: str | None, demo: bool) -> list[str]:
-    """The allocators to compare under: those asked for, or those installed; for a demo the standard one."""
+    """Parse ``--allocators``. The default is the standard allocator and, except in a demo, tcmalloc if installed."""
     if text is None:
         return [standard_allocator(), *(["tcmalloc"] if find_tcmalloc() and not demo else [])]
     names = names_in("--allocators", text, (standard_allocator(), "tcmalloc", "pool"))
@@ -131,7 +131,7 @@ def allocators_in(text: str | None, demo: bool) -> list[str]:
 
 
 def _plan(spec: str, setting: BenchSetting) -> BenchPlan:
-    """The plan for a job that can be loaded, before it is known how long its steps take."""
+    """Check that a job loads, and return a draft of its benchmark plan, which `_calibrated` completes."""
     job = load_job(spec, seed=setting.seed, batch_size=setting.batch_size, device=setting.device)
     multiple = setting.waves * setting.ranks * setting.period
     return BenchPlan(
@@ -167,7 +167,11 @@ def _compare(
 def _calibrated(
     draft: BenchPlan, setting: BenchSetting, hosts: Sequence[Host] | None, progress: BenchProgress
 ) -> tuple[BenchPlan, Sequence[System]]:
-    """The plan with batches for `setting.seconds`, the same for every system; over ranks DDP's best buckets too."""
+    """Return the plan and the systems, after timing short runs if necessary.
+
+    Every system gets the same number of batches, chosen to last `setting.seconds`. If `setting` lists no systems, the
+    runs also find DDP's fastest bucket sizes.
+    """
     if setting.steps and setting.systems:
         return draft, setting.systems
     alone = "plain" if setting.ranks == 1 else "ceiling"
@@ -194,7 +198,7 @@ def _calibrated(
 
 
 def _show(results: Results) -> None:
-    """The table of one job under one allocator, and its verdict."""
+    """Print the table of one job under one allocator, and its verdict."""
     plan = results.plan
     over_ranks = plan.ranks > 1
     where = f", {plan.ranks} ranks, {plan.rate or 'loopback'}" if over_ranks else ""
@@ -211,7 +215,7 @@ def _show(results: Results) -> None:
 
 
 def _about_losses(results: Results) -> list[str]:
-    """Why losses at equal samples and one rate differ between systems."""
+    """Return lines that explain why the systems' losses differ despite equal samples and learning rates."""
     if not any(system.update == "neighbour" for system in results.systems):
         return []
     waves = max(system.waves for system in results.systems)
@@ -223,7 +227,7 @@ def _about_losses(results: Results) -> list[str]:
 
 
 def _conclude(finished: Sequence[Results]) -> None:
-    """What holds over all tables."""
+    """Print the geometric means over all jobs, and a hint if tcmalloc is missing."""
     for mean in geometric_means([judge(results) for results in finished]):
         if len(mean["jobs"]) > 1:
             over = f"{mean['over_ddp']:.2f} × DDP, geometric mean over {', '.join(mean['jobs'])}."

@@ -1,4 +1,4 @@
-"""Hearing that a Windows console is closed, for which Python has no signal that would leave time to save."""
+"""Detects the closing of a Windows console, for which Python has no signal that would leave time to save."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _listeners: list[Callable[[], None]] = []
 
 @contextmanager
 def noticing_closed_console(notice: Callable[[], None]) -> Iterator[None]:
-    """Call ``notice`` in another thread if it is closed in the block. The process then has about five seconds."""
+    """Call ``notice`` on another thread if the console closes in this block. About five seconds are then left."""
     _install_handler()
     _listeners.append(notice)
     try:
@@ -28,7 +28,7 @@ def noticing_closed_console(notice: Callable[[], None]) -> Iterator[None]:
 
 @functools.cache
 def _install_handler() -> object:
-    """It stays, since removing it can wait for a call of it to return. The cache keeps it alive."""
+    """Install the handler for good, since removing it can block on a running call. The cache keeps it alive."""
     handler = None
     if sys.platform == "win32":
         handler = ctypes.WINFUNCTYPE(ctypes.c_int, ctypes.c_uint)(_handle)
@@ -37,7 +37,10 @@ def _install_handler() -> object:
 
 
 def _handle(event: int) -> bool:
-    """Leave Ctrl-C and Ctrl-Break to Python. After telling a listener, never return, which would end the process."""
+    """Notify any listeners of a closing console, and then block, since returning would end the process.
+
+    Ctrl-C and Ctrl-Break are left to Python.
+    """
     if event in (_CLOSED, _LOGGED_OFF, _SHUT_DOWN) and (listeners := [*_listeners]):
         for notice in listeners:
             notice()

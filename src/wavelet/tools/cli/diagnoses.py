@@ -37,12 +37,12 @@ from wavelet.tools.report.machine import available_cores, versions
 
 @dataclass(frozen=True)
 class Diagnosis:
-    """One thing looked at.
+    """The result of one check of `wavelet doctor`.
 
     Args:
-        status: ``advice`` if Wavelet works without it, but could do better.
-        feature: what the conclusion says that the machine gets or, unless the status is good, lacks.
-        remedy: what to do about it, as a sentence.
+        status: The outcome. ``advice`` means that Wavelet works, but could do better.
+        feature: The feature that the conclusion lists as present if the status is good, and otherwise as lacking.
+        remedy: A sentence that tells the user what to do.
     """
 
     name: str

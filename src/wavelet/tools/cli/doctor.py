@@ -38,7 +38,7 @@ _WIDTH = 80
 _MARKS = {"good": "✓", "advice": "!", "missing": "✗"}
 _NUM_BATCHES, _NUM_ROUNDS, _SAMPLES_ON_GPU = 4, 5, 512
 _NUM_KERNEL_ROUNDS = 15
-"""Each takes milliseconds."""
+"""The number of timing rounds per kernel. A round takes only milliseconds."""
 
 
 def doctor(
@@ -75,14 +75,14 @@ def doctor(
         show(table)
         _show_conclusion(**findings["conclusion"])
     else:
-        findings["comparison"] = [asdict(each) for each in _compare(device, job, batch_size)]
+        findings["comparison"] = [asdict(outcome) for outcome in _compare(device, job, batch_size)]
     if speed and device == "cpu":
-        findings["kernels"] = [asdict(each) for each in _kernel_times()]
+        findings["kernels"] = [asdict(timing) for timing in _kernel_times()]
     if speed:
-        findings["host_time"] = [asdict(each) for each in _host_times()]
+        findings["host_time"] = [asdict(timing) for timing in _host_times()]
     if target:
         target.write({"command": "doctor", "machine": machine(), "versions": versions(), **findings})
-    if not all(each["is_right"] for each in findings.get("comparison", ())):
+    if not all(outcome["is_right"] for outcome in findings.get("comparison", ())):
         raise RunFailed("a gradient differs from the plain loop's", "Please report the table above.")
 
 
@@ -97,7 +97,7 @@ def _show_conclusion(gets: list[str], lacks: list[str], remedies: list[str]) -> 
 
 
 def _compare(device: str, name: str | None, batch_size: int | None) -> list[WayResult]:
-    """Print Markdown, which can be pasted into a report. The progress goes to standard error."""
+    """Compare the engine with the plain loop, and print Markdown to paste into a report. Progress goes to stderr."""
     import torch
 
     from wavelet.tools.bench.device_check import check_device
@@ -111,19 +111,19 @@ def _compare(device: str, name: str | None, batch_size: int | None) -> list[WayR
     batches = first_batches(job, _NUM_BATCHES)
     outcomes = list(check_device(job, batches, _NUM_ROUNDS, lambda note: print(note, file=sys.stderr)))
     print("\n| Way | Precision | Gradient error | ms | Speed | MiB | Schedule |\n|---|---|--:|--:|--:|--:|---|")
-    for each in outcomes:
-        error = "–" if each.gradient_error is None else f"{each.gradient_error:.0e}"
+    for outcome in outcomes:
+        error = "–" if outcome.gradient_error is None else f"{outcome.gradient_error:.0e}"
         cells = (
-            *(each.way, each.precision, error if each.is_right else f"{error} (wrong)"),
-            *(f"{each.milliseconds.median:.1f}", "{:.2f} ({:.2f}–{:.2f})".format(*each.speed)),
-            *(mebibytes(each.reserved_bytes or each.peak_bytes), each.schedule),
+            *(outcome.way, outcome.precision, error if outcome.is_right else f"{error} (wrong)"),
+            *(f"{outcome.milliseconds.median:.1f}", "{:.2f} ({:.2f}–{:.2f})".format(*outcome.speed)),
+            *(mebibytes(outcome.reserved_bytes or outcome.peak_bytes), outcome.schedule),
         )
         print(f"| {' | '.join(cells)} |")
     return outcomes
 
 
 def _kernel_times() -> list[KernelTime]:
-    """Print Markdown too, and the switch for each kernel that loses."""
+    """Time the kernels against torch's. Print a Markdown table, and the option that turns off each slower kernel."""
     from wavelet.tools.bench.kernel_times import time_kernels
 
     print("Timing the kernels.", file=sys.stderr)
@@ -132,19 +132,22 @@ def _kernel_times() -> list[KernelTime]:
         print("\nNo compiled kernel runs here. To see why, run wavelet doctor.")
         return times
     print("\n| Kernel | Torch, ms | Wavelet, ms | Speed (range) |\n|---|--:|--:|--:|")
-    for each in times:
-        speed = "{:.2f} ({:.2f}–{:.2f})".format(*each.speed)
-        print(f"| {each.kernel} | {each.torchs_milliseconds.median:.1f} | {each.milliseconds.median:.1f} | {speed} |")
-    losers = [each for each in times if each.loses]
-    for each in losers:
-        print(f"\nThe {each.kernel} is slower than torch's here. If your model has many, try {each.option}=False.")
+    for timing in times:
+        speed = "{:.2f} ({:.2f}–{:.2f})".format(*timing.speed)
+        print(
+            f"| {timing.kernel} | {timing.torchs_milliseconds.median:.1f} | "
+            f"{timing.milliseconds.median:.1f} | {speed} |"
+        )
+    losers = [timing for timing in times if timing.loses]
+    for timing in losers:
+        print(f"\nThe {timing.kernel} is slower than torch's here. If your model has many, try {timing.option}=False.")
     if not losers:
         print("\nNo kernel is clearly slower than torch's here.")
     return times
 
 
 def _host_times() -> list[HostTime]:
-    """Print Markdown too."""
+    """Measure the host's overhead per step on tiny models, with and without skipping, and print a Markdown table."""
     from wavelet.tools.bench.host_time import MODELS, measure_host_time
 
     print("Measuring the host's time.", file=sys.stderr)
@@ -154,7 +157,7 @@ def _host_times() -> list[HostTime]:
     )
     print("A real model of such a depth gains from skipping if that saves it more than the difference.")
     print("\n| Model | Plain loop, ms | Skipping, ms | Times as long (range) |\n|---|--:|--:|--:|")
-    for each in times:
-        ratio = "{:.2f} ({:.2f}–{:.2f})".format(*each.ratio)
-        print(f"| {each.model} | {each.plain.median:.0f} | {each.skipping.median:.0f} | {ratio} |")
+    for timing in times:
+        ratio = "{:.2f} ({:.2f}–{:.2f})".format(*timing.ratio)
+        print(f"| {timing.model} | {timing.plain.median:.0f} | {timing.skipping.median:.0f} | {ratio} |")
     return times

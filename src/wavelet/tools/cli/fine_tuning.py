@@ -79,7 +79,7 @@ _OPTIONS = {
 
 
 def with_fine_tuning(command: Callable[..., None]) -> Callable[..., None]:
-    """Add ``--data`` and its companions to a command that takes a job. They reach `load_job` through `FINE_TUNING`."""
+    """Add ``--data`` and related options to a command that takes a job. `load_job` reads them from `FINE_TUNING`."""
     parameters = dict(inspect.signature(command, eval_str=True).parameters)
     if not parameters.keys() & {"job", "jobs"}:
         return command
@@ -115,7 +115,7 @@ def _settings(given: dict[str, Any]) -> FineTuning:
 
 
 def read_and_show_data(job: str) -> TrainingData | None:
-    """Read the data for a Hugging Face model, and print what it holds. Any other job reads its own."""
+    """Read and summarize the data for a Hugging Face model. Return None for other jobs, which read their own data."""
     settings = FINE_TUNING.get()
     if settings is None or not is_model(job, settings):
         return None

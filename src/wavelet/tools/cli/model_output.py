@@ -19,13 +19,15 @@ if TYPE_CHECKING:
 
 
 class ModelOutput:
-    """A folder for a Hugging Face model, or a file for any other ``state_dict``. It is checked before training.
+    """The destination of the trained model, which is checked before training.
+
+    It is a folder for a Hugging Face model, and a ``state_dict`` file for any other model.
 
     Args:
-        adapter_only: write the LoRA adapters without the pretrained weights.
+        adapter_only: Whether to write only the LoRA adapters, without the pretrained weights.
 
     Raises:
-        CommandError: it cannot be written, or it holds something and `force` is false.
+        CommandError: The path cannot be written, or is already in use and `force` is false.
     """
 
     def __init__(self, job: str, path: Path, *, force: bool, adapter_only: bool = False) -> None:
@@ -58,9 +60,9 @@ class ModelOutput:
             _write_file(job, self._file)
 
     def write_unfinished(self, job: Job, step: int) -> Path:
-        """Write the model of a stopped run under a new name, and return that.
+        """Write the model of a stopped run to a new path, and return that path.
 
-        It must not pass for the finished model, replace an earlier one, or be in the way of the same command.
+        An unfinished model must not pass for the finished one, replace an earlier one, or block a rerun of the command.
         """
         if self._file is not None:
             path = _unused(self.path.parent, f"{self.path.stem}-step-{step}", self.path.suffix)
@@ -91,14 +93,14 @@ def _check_folder(path: Path, force: bool) -> None:
     try:
         if path.exists() and any(path.iterdir()) and not force:
             raise CommandError(f"{path} is not empty; add --force to overwrite the model in it")
-        nearest = next(each for each in (path, *path.absolute().parents) if each.exists())
+        nearest = next(folder for folder in (path, *path.absolute().parents) if folder.exists())
         tempfile.TemporaryFile(dir=nearest).close()
     except OSError as error:
         raise CommandError(f"--output {path} must be a folder that can be written ({error.strerror})") from error
 
 
 def _check_same_kind(path: Path, adapter_only: bool) -> None:
-    """From a folder that holds both, transformers loads the model and applies the adapter to it."""
+    """Refuse to put a whole model and an adapter into one folder, from which transformers would load both at once."""
     file, kind = ("config.json", "a whole model") if adapter_only else ("adapter_config.json", "an adapter")
     if (path / file).exists():
         raise CommandError(f"{path} holds {kind}, which would be loaded together with the result: give another folder")
@@ -114,7 +116,7 @@ def _write_file(job: Job, file: OutputFile) -> None:
     import torch
 
     data = io.BytesIO()
-    torch.save(job.model.state_dict(), data)  # its own errors do not say that the disk is full
+    torch.save(job.model.state_dict(), data)  # via a buffer, since torch.save's errors do not mention a full disk
     file.write_with(lambda path: path.write_bytes(data.getbuffer()))
 
 

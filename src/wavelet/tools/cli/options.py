@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from wavelet.jobs.settings import TrainingData
 
 FINE_TUNING: ContextVar[FineTuning | None] = ContextVar("fine_tuning", default=None)
-"""What the running command was given as ``--data`` and its companions."""
+"""The running command's fine-tuning options, such as ``--data``, or None if it was given none."""
 
 
 class CommandError(Exception):
@@ -70,7 +70,7 @@ Accumulate = Annotated[int, typer.Option(min=1, help="Batches to accumulate per 
 
 @contextlib.contextmanager
 def refusing(*kinds: type[Exception]) -> Iterator[None]:
-    """Turn exceptions of these kinds, whose messages are written for users, into refusals."""
+    """Re-raise these exception types as `CommandError`. Their messages must be written for users."""
     try:
         yield
     except kinds as error:
@@ -78,10 +78,10 @@ def refusing(*kinds: type[Exception]) -> Iterator[None]:
 
 
 def json_file(path: Path | None, force: bool) -> JsonFile | None:
-    """The file to write at the end, checked now.
+    """Return the JSON file for a command's results, or None without a path. The path is checked before any work.
 
     Raises:
-        CommandError: it cannot be written, or it exists and `force` is false.
+        CommandError: The file cannot be written, or it exists and `force` is false.
     """
     if path is None:
         return None
@@ -90,7 +90,7 @@ def json_file(path: Path | None, force: bool) -> JsonFile | None:
 
 
 def output_file(path: Path | None, force: bool) -> OutputFile | None:
-    """The same for a file of text."""
+    """Return an output file, or None without a path. The path is checked as in `json_file`."""
     if path is None:
         return None
     with refusing(ValueError):
@@ -98,12 +98,12 @@ def output_file(path: Path | None, force: bool) -> OutputFile | None:
 
 
 def set_threads(threads: int | None) -> None:
-    """Before the job is made: flush denormals, take the pool if it is asked for, and set the intra-op threads.
+    """Set the intra-op threads, flush denormals and install any requested allocator, before a job is loaded.
 
     Raises:
-        CommandError: the allocator that is asked for is not known.
+        CommandError: The environment asks for an unknown allocator.
     """
-    import rich.style  # noqa: F401  # draws from Python's generator when first imported: before it is seeded or loaded
+    import rich.style  # noqa: F401  # its import draws from Python's generator, so do it before seeding or resuming
     import torch
 
     from wavelet.devices.allocator import install_from_environment
@@ -116,10 +116,10 @@ def set_threads(threads: int | None) -> None:
 
 
 def choose_device(wanted: str | None) -> str:
-    """The device that was asked for, made the current one; each rank of several has a GPU of its own.
+    """Validate ``--device``, make it the current device, and return its name. Each rank gets its own GPU.
 
     Raises:
-        CommandError: it is none, or not there.
+        CommandError: The device's name is invalid, or the GPU does not exist.
     """
     import torch
 
@@ -146,10 +146,10 @@ def num_threads() -> int:
 
 
 def waves_to_measure(text: str) -> tuple[int, ...]:
-    """The numbers in a list such as ``1,2``.
+    """Parse a list of wave counts such as ``1,2``.
 
     Raises:
-        CommandError: one is no number from 1 to 3.
+        CommandError: An item is not a number from 1 to 3.
     """
     parts = [part.strip() for part in text.split(",")]
     if any(part not in ("1", "2", "3") for part in parts):
@@ -158,26 +158,26 @@ def waves_to_measure(text: str) -> tuple[int, ...]:
 
 
 def first_batches(job: Job, count: int) -> list[Any]:
-    """The first batches of a job, fewer if its loader has fewer.
+    """Return the first `count` batches of a job, or all its batches if there are fewer.
 
     Raises:
-        ValueError: it has none.
+        ValueError: The job's loader is empty.
     """
-    found = list(itertools.islice(job.loader, count))
-    if not found:
+    batches = list(itertools.islice(job.loader, count))
+    if not batches:
         raise ValueError("the job's loader has no batch")
-    return found
+    return batches
 
 
 def about(job: Job, seed: int) -> dict[str, Any]:
-    """Fields that results of a job have in common."""
+    """Return the JSON fields that describe a job's settings, the machine and the versions."""
     setting = {"job": job.name, "seed": seed, "samples_per_batch": job.samples_per_batch, "threads": num_threads()}
     setting["device"] = str(next(job.model.parameters()).device)
     return {**setting, "machine": machine(), "versions": versions()}
 
 
 def given(context: typer.Context, *names: str) -> list[str]:
-    """Those of the options `names` that stand on the command line, written as there."""
+    """Return which of the options `names` were given on the command line, each spelled as ``--some-name``."""
     sources = {name: context.get_parameter_source(name) for name in names}
     return [
         f"--{name.replace('_', '-')}" for name, source in sources.items() if source and source.name == "COMMANDLINE"
@@ -192,11 +192,11 @@ def is_pretrained(spec: str) -> bool:
 def load_job(
     spec: str, *, seed: int, batch_size: int | None, device: str | None = "cpu", data: TrainingData | None = None
 ) -> Job:
-    """A built-in job, one from a file, or a pretrained model, on the device that was asked for.
+    """Load a built-in job, a job file or a pretrained model onto the requested device.
 
     Raises:
-        CommandError: there is no such job or device, it cannot have this batch size, or its data are not installed.
-        JobFileError: the job file raised an exception.
+        CommandError: The job or device does not exist, the batch size is invalid, or the job's data is not installed.
+        JobFileError: The job file raised an exception.
     """
     import torch
 
@@ -213,10 +213,10 @@ def load_job(
 
 
 def names_in(option: str, text: str, known: Sequence[str]) -> list[str]:
-    """The names in a comma-separated list, each once.
+    """Parse the comma-separated value of `option`, and drop duplicates.
 
     Raises:
-        CommandError: one is not among `known`.
+        CommandError: A name is not among `known`.
     """
     names = list(dict.fromkeys(name.strip() for name in text.split(",")))
     for name in names:

@@ -58,13 +58,15 @@ def profile(
     from wavelet.tools.cli.reports import page_of_profile, profile_job, workloads_of
 
     with measuring(f"the steps of {loaded.name}"):
-        found = profile_job(loaded, batch, waves=counts)
-        workloads = {name: each.to_json() for name, each in workloads_of(loaded).items()} if target else None
+        job_profile = profile_job(loaded, batch, waves=counts)
+        workloads = {name: workload.to_json() for name, workload in workloads_of(loaded).items()} if target else None
     if target:
-        target.write({"command": "profile", **about(loaded, seed), "profile": found.to_json(), "workloads": workloads})
+        target.write(
+            {"command": "profile", **about(loaded, seed), "profile": job_profile.to_json(), "workloads": workloads}
+        )
     if page:
-        page.write_text(page_of_profile(loaded, seed, found, batch))
-    print(found)
+        page.write_text(page_of_profile(loaded, seed, job_profile, batch))
+    print(job_profile)
 
 
 def plan(
@@ -123,12 +125,12 @@ def plan(
         made = tried[0].plan
     else:
         with measuring(f"the steps of {loaded.name}"):
-            found = profile_job(loaded, batch, waves=counts)
+            job_profile = profile_job(loaded, batch, waves=counts)
         with refusing(ValueError):
             if ranks:
-                made = plan_sharding(loaded.model, found, ranks=ranks, budget=wanted, link=link)
+                made = plan_sharding(loaded.model, job_profile, ranks=ranks, budget=wanted, link=link)
             else:
-                made = make_plan(found, wanted, update=rule, **options)
+                made = make_plan(job_profile, wanted, update=rule, **options)
     tried += measure_tradeoff(loaded, batch) if in_place else []
     if target:
         target.write(
@@ -136,7 +138,7 @@ def plan(
                 "command": "plan",
                 **about(loaded, seed),
                 "plan": made.to_json(),
-                "budgets": [each.to_json() for each in tried],
+                "budgets": [trial.to_json() for trial in tried],
             }
         )
     print(made, end="")

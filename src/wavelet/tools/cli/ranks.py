@@ -38,9 +38,9 @@ def speaker() -> str:
 
 
 def say_once(sentence: str) -> None:
-    """Print a refusal, which all ranks may have come to, by the first of them that does.
+    """Print an error message that several ranks may have, only on the first rank that gets here.
 
-    The others wait for it: once one rank has ended, torchrun ends the rest, and the sentence would be lost.
+    The other ranks wait for the print: once one rank exits, torchrun ends the rest, and the message would be lost.
     """
     if num_ranks() == 1:
         tell(sentence, sys.stderr)
@@ -60,7 +60,7 @@ def say_once(sentence: str) -> None:
 
 
 def noted(batches: Iterator[Any]) -> Iterator[Any]:
-    """The same batches; the other ranks can see the first, for `all_began_alike`."""
+    """Yield the batches, and publish the first batch's fingerprint to the other ranks, for `all_began_alike`."""
     if num_ranks() == 1:
         yield from batches
         return
@@ -82,8 +82,10 @@ def all_began_alike() -> bool:
 
 
 def seed_rank(seed: int) -> None:
-    """After the job is made, which is the same on all ranks: let each draw for itself, or two would train on alike
-    samples and drop the same activations."""
+    """Give each rank its own seed, so that ranks draw different samples and dropout masks.
+
+    Call it after building the job, which must be the same on all ranks.
+    """
     if num_ranks() > 1:
         from wavelet.jobs.job import set_seeds
 
@@ -92,7 +94,7 @@ def seed_rank(seed: int) -> None:
 
 @contextlib.contextmanager
 def meet() -> Iterator[None]:
-    """Inside, torch.distributed is initialised if there are several ranks, and only rank 0 prints."""
+    """On several ranks, initialise torch.distributed for this block, and discard stdout on all ranks but rank 0."""
     if num_ranks() == 1:
         yield
         return
@@ -102,7 +104,7 @@ def meet() -> Iterator[None]:
     from wavelet.exchange.transport.ranks import prefer_launch_order
 
     store, rank, size = next(dist.rendezvous("env://"))  # type: ignore[attr-defined]
-    # The store of torchrun outlives a restart, and in it the addresses of the ranks of before (seen in torch 2.13).
+    # torchrun's store survives a restart, with the stale addresses of the earlier ranks (seen in torch 2.13).
     attempt = dist.PrefixStore(f"attempt {os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}", store)  # type: ignore[attr-defined]
     backend = "gloo"
     if torch.cuda.is_available():
@@ -119,7 +121,7 @@ def meet() -> Iterator[None]:
 
 
 def recorded(function: Callable[..., Result]) -> Callable[..., Result]:
-    """With several ranks: let torchrun show what ``function`` raises, for the rank that raised first."""
+    """On several ranks, wrap ``function`` so that torchrun reports the exception of the rank that failed first."""
     if num_ranks() == 1:
         return function
     from torch.distributed.elastic.multiprocessing.errors import record
@@ -129,7 +131,7 @@ def recorded(function: Callable[..., Result]) -> Callable[..., Result]:
 
 
 def leave(code: int) -> int:
-    """End with ``code``; at once after a failure among ranks: threads of a broken process group may wait for long."""
+    """Return the exit code, or exit at once if one of several ranks fails, since a broken process group may hang."""
     if code and num_ranks() > 1:
         sys.stdout.flush()
         sys.stderr.flush()

@@ -51,7 +51,7 @@ class Recipe:
     """The learning-rate schedule and the precision that were asked for.
 
     Raises:
-        CommandError: the options make no sense.
+        CommandError: The options are malformed or conflict.
     """
 
     def __init__(
@@ -76,7 +76,7 @@ class Recipe:
         """Return the job for a run of `num_steps` batches, and its new schedule in words.
 
         Raises:
-            CommandError: the schedule does not suit this job or this run.
+            CommandError: The schedule does not suit this job or this run.
         """
         import torch
 
@@ -100,14 +100,14 @@ class Recipe:
         return replace(job, scheduler=schedule.scheduler(job.optimizer)), str(schedule)
 
     def grad_scaler(self, job: Job) -> GradScaler | None:
-        """Return what keeps small gradients from vanishing under ``--fp16``."""
+        """Return a gradient scaler under ``--fp16``, and otherwise None."""
         import torch
 
         return torch.amp.GradScaler(next(job.model.parameters()).device.type) if self._fp16 else None
 
 
 def resume_learning_rate(job: Job, settings: FineTuning | None) -> None:
-    """Let ``--learning-rate`` and ``--weight-decay`` replace those of a checkpoint, and say which rate holds."""
+    """Let ``--learning-rate`` and ``--weight-decay`` override a checkpoint's values, and print the rate in use."""
     from wavelet.jobs.learning_rate import full_rate, set_full_rate
 
     if settings is None:

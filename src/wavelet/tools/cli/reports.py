@@ -36,11 +36,11 @@ from wavelet.waves.schedules import Schedule
 
 BUDGET_OF_A_PROFILE = "1.25x"
 _NUM_RECORDED = 4
-"""The batches whose memory is drawn. With four, each wave has two."""
+"""The number of batches in the plot of memory. With four, each wave has two."""
 
 
 def page_of_profile(job: Job, seed: int, found: Profile, batch: Any) -> str:
-    """The page of a profile: two waves within a budget, as predicted."""
+    """Return the HTML report of the profile `found`, with the predicted timeline within `BUDGET_OF_A_PROFILE`."""
     plan = make_plan(found, BUDGET_OF_A_PROFILE, max(found.timings))
     points = _frontier(job, found, batch, plan)
     waves = f"{plan.waves} wave" + "s" * (plan.waves > 1)
@@ -59,7 +59,7 @@ def page_of_run(
     *,
     compares: bool = True,
 ) -> str:
-    """The page of a run. If it ``compares``, other plans are measured on copies, or predicted from a new profile."""
+    """Return a run's HTML report. With ``compares``, it adds other plans, measured on copies or predicted."""
     found, sentences = plan.profile, [f"Schedule: {run.schedule}."]
     if plan.update == "synchronous" and run.schedule.waves == 1 and is_serial(spans):  # though the plan allows more
         plan = replace(plan, waves=1, interlock=Interlock(((),) * plan.profile.num_blocks))
@@ -80,7 +80,7 @@ def page_of_run(
 
 
 def _usages(job: Job, schedule: Schedule) -> dict[str, Usage]:
-    """Record a copy of the job, which skips tokens if the run has."""
+    """Record the memory and the busy cores of one and two waves on a copy, which skips tokens if the run did."""
     batches = list(islice(cycle(first_batches(job, _NUM_RECORDED)), _NUM_RECORDED))
     with measuring("the memory and the busy cores of one wave and of two"), copy_of(job) as copied:
         return usage_of_waves(copied, batches, skip=schedule.computed < 1)
@@ -88,7 +88,7 @@ def _usages(job: Job, schedule: Schedule) -> dict[str, Usage]:
 
 def _frontier(job: Job, found: Profile, batch: Any, plan: Plan) -> list[Point]:
     if plan.update == "synchronous":
-        return [each.point() for each in measure_tradeoff(job, batch)]
+        return [trial.point() for trial in measure_tradeoff(job, batch)]
     points: list[Point] = []
     if {1, 2} <= set(found.timings):
         points += plan_points(found, plan.update, plan.accumulate)
@@ -98,12 +98,12 @@ def _frontier(job: Job, found: Profile, batch: Any, plan: Plan) -> list[Point]:
 
 
 def _about(job: Job, seed: int) -> dict[str, str]:
-    on, of = machine(), versions()
+    host, installed = machine(), versions()
     return {
         "command": command_line(["wavelet", *sys.argv[1:]]),
         "job": f"{job.name}, batches of {job.samples_per_batch}, seed {seed}",
-        "machine": f"{on['cpu']}, {on['cores']} cores, {num_threads()} intra-op threads",
-        "versions": f"wavelet {of['wavelet']}, torch {of['torch']}, Python {of['python']}",
+        "machine": f"{host['cpu']}, {host['cores']} cores, {num_threads()} intra-op threads",
+        "versions": f"wavelet {installed['wavelet']}, torch {installed['torch']}, Python {installed['python']}",
     }
 
 
@@ -123,7 +123,7 @@ def workloads_of(job: Job) -> dict[str, Workload]:
 
 
 def plan_points(found: Profile, update: str, accumulate: int) -> list[Point]:
-    """One wave, and two waves within budgets from 1.0 to 2.0 of it, all predicted."""
+    """Return the predicted speed and memory of one wave, and of two waves within 1 to 2 times one wave's memory."""
     plans: list[Plan] = [make_plan(found, f"{ratio}x", 2, update=update, accumulate=accumulate) for ratio in BUDGETS]
     alone = plans[0].one_wave_samples_per_second
     assert alone is not None
@@ -134,8 +134,8 @@ def plan_points(found: Profile, update: str, accumulate: int) -> list[Point]:
 
 
 def other_points(job: Job, batch: Any, samples: int) -> Iterator[Point]:
-    """One wave with activation checkpointing and with smaller batches; those that the model cannot do are left out."""
-    with suppress(Exception):  # a model may be made for one size, or not stand being checkpointed
+    """Measure one wave with activation checkpointing and with smaller batches, omitting variants that fail."""
+    with suppress(Exception):  # a model may accept only one batch size, or fail under checkpointing
         point = _one_wave(profile(_checkpointed(job.model), job.loss, batch, waves=(1,), autocast=job.autocast))
         yield Point("checkpointing", "checkpointing", *point, measured=True)
     for share in (2, 4):
@@ -152,13 +152,13 @@ def _one_wave(found: Profile) -> tuple[int, float]:
 
 
 def _checkpointed(model: nn.Module) -> nn.Module:
-    """A copy of the model that keeps only what goes into its blocks, and runs them again in backward."""
-    fresh = copy.deepcopy(model)
-    for block in blocks_of(fresh):
+    """Return a copy of the model with activation checkpointing around each block."""
+    model_copy = copy.deepcopy(model)
+    for block in blocks_of(model_copy):
         forward = block.forward
-        block.forward = _again(forward)
-    return fresh
+        block.forward = _with_checkpoint(forward)
+    return model_copy
 
 
-def _again(forward: Any) -> Any:
+def _with_checkpoint(forward: Any) -> Any:
     return lambda *inputs, **named: checkpoint(forward, *inputs, use_reentrant=False, **named)

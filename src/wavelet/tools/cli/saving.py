@@ -24,19 +24,18 @@ class Saver:
     """Yields a run's batches, and saves a checkpoint at regular intervals and at the end.
 
     Args:
-        folder: for the checkpoints; made if it is not there.
-        job: what is trained.
-        loop: trains it.
-        options: what was asked of the loop.
-        stop: ends the run early.
-        epochs: passes over the data; None for no end.
-        every: batches between checkpoints; None for one at the end alone.
-        keep: checkpoints that stay.
-        schedule: the learning-rate schedule in words, if the options ask for one.
-        data: the fingerprint of the examples, if they come from ``--data``.
+        folder: The checkpoint folder, which is created if necessary.
+        loop: The training loop, whose engine is saved.
+        options: The engine's arguments, some of which a resumed run must repeat.
+        stop: Tells when a signal asks the run to end early.
+        epochs: The number of epochs, or None to repeat forever.
+        every: The number of batches between checkpoints, or None to save only at the end.
+        keep: The number of checkpoints to keep.
+        schedule: The learning-rate schedule in words, if the options ask for one.
+        data: The fingerprint of the examples, if they come from ``--data``.
 
     Raises:
-        CommandError: the folder cannot be written.
+        CommandError: The folder cannot be written.
     """
 
     def __init__(
@@ -53,7 +52,7 @@ class Saver:
         schedule: str | None,
         data: str | None,
     ) -> None:
-        self._run = {  # what must be the same in a run that goes on
+        self._run = {  # the settings that a resumed run must match
             "job": job.name,
             "seed": job.seed,
             "samples per batch": job.samples_per_batch,
@@ -75,18 +74,18 @@ class Saver:
         """Where the run is in its loader."""
         self._folder, self._loop, self._every = folder, loop, every
         self._saved: int | None = None
-        self._end: int | None = None  # where ranks end behind other batches: the last of all
+        self._end: int | None = None  # the last step of any rank, if the ranks' loaders differ in length
         self._stop = stop
 
     def begin(self, resume: int | str, *, force: bool) -> bool:
-        """Go on from a checkpoint, or start afresh, and return whether one was loaded.
+        """Resume from a checkpoint or start afresh, and return whether a checkpoint was loaded.
 
         Args:
             resume: ``auto``, ``never`` or a step.
-            force: let a fresh start replace the checkpoints that are there.
+            force: Whether a fresh start may replace existing checkpoints.
 
         Raises:
-            CommandError: there is no such checkpoint, it is of another run, or checkpoints are in the way.
+            CommandError: The checkpoint is missing or from another run, or a fresh start finds existing checkpoints.
         """
         with refusing(ValueError, CheckpointError):
             self._checkpoints._claim()
@@ -102,16 +101,16 @@ class Saver:
             if newest is None and not isinstance(resume, int):
                 return False
             parts: dict[str, Any]
-            for parts in ({}, {"engine": self._loop.engine, "batches": self.position}):  # refusals first
+            for parts in ({}, {"engine": self._loop.engine, "batches": self.position}):  # validate, then restore
                 found = self._checkpoints.load(resume if isinstance(resume, int) else None, **parts)
                 self._check(found.step, found.values.get("run", {}))
             self.num_batches = self._saved = found.step
             return True
 
     def batches(self) -> Iterator[Any]:
-        """Yield the remaining batches. When one is requested, those before it have been given to the loop.
+        """Yield the remaining batches, and save at intervals. Give each batch to the loop before taking the next.
 
-        All ranks save together, so behind the last batch of the rank that has the fewest they do so at the end alone.
+        All ranks must save together. So once the shortest loader has run out, only the final checkpoint is saved.
         """
         lefts = self._checkpoints._ranks.gather(self.position.num_left())
         ends = [self.num_batches + left for left in lefts if left is not None]
@@ -132,13 +131,13 @@ class Saver:
                 self._save()
 
     def finish(self) -> None:
-        """Save behind the last batch, and wait until that is written.
+        """Save after the last batch, and wait until the checkpoint is written.
 
         Raises:
-            Terminated: a signal has come meanwhile, to this rank or to another.
+            Terminated: This rank or another has received a signal.
         """
         if self._end is not None:
-            self._loop.flush()  # in which a rank that has run out helps the others
+            self._loop.flush()  # here a rank without batches joins the other ranks' remaining updates
             self.num_batches = self._end
         if self.num_batches != self._saved:
             self._save()
@@ -159,7 +158,7 @@ class Saver:
             print(f"{speaker()}: {saved} is saved in {self._folder}, and {lost} batches are lost", file=sys.stderr)
 
     def _ends_here(self, last: int | None) -> bool:
-        """Whether a signal ends the run behind this batch. Behind ``last`` some ranks have no more, and it goes on."""
+        """Whether a signal ends the run after this batch. Past step ``last`` it cannot, as some ranks are done."""
         check = self._loop.engine.runtime.check
         ends = (last is None or self.num_batches <= last) and self._stop.is_behind(self.num_batches, check)
         if ends:

@@ -1,4 +1,4 @@
-"""`wavelet run` in the list of commands. The entry point runs it without this program, in ``integrations/launcher``."""
+"""Lists `wavelet run` among the commands. ``__main__`` bypasses this stub and calls ``integrations/launcher``."""
 
 from __future__ import annotations
 
@@ -19,5 +19,5 @@ PASSES_ARGUMENTS_ON = {
 def run(context: typer.Context) -> int:
     """Run a script that uses the Trainer or Lightning with Wavelet, without any edit."""
     sys.stdout.flush()
-    # Only a caller from Python comes here, whose process the script must not take over.
+    # Only callers from Python get here. A subprocess keeps the script from taking over their process.
     return subprocess.call([sys.executable, "-m", "wavelet", "run", *context.args])

@@ -17,12 +17,12 @@ from wavelet.tools.cli.ranks import default_store, is_first, num_ranks
 
 POLL_SECONDS = 0.5
 PATIENCE = 20.0
-"""Seconds: torchrun kills what has not ended after 30."""
+"""The seconds to wait for other ranks after a signal. torchrun kills any rank that has not exited after 30."""
 ECHO_SECONDS = 0.2
 """A second SIGINT this soon is the same Ctrl-C, which a wrapper such as ``timeout`` or ``uv run`` has passed on."""
 
 _HANGUP: int = getattr(signal, "SIGHUP" if hasattr(signal, "SIGHUP") else "SIGBREAK")
-"""A closed terminal. Windows has the same number for that and for Ctrl-Break."""
+"""The signal for a closed terminal. Windows uses the same number for Ctrl-Break."""
 _ACKNOWLEDGEMENT = b"\nwavelet: saving before it stops; press Ctrl-C again to stop at once\n"
 _MORE_TIME = (
     "torchrun kills a rank 30 s after Ctrl-C or SIGTERM, even if it has not saved yet. With slow steps, start it with "
@@ -34,8 +34,8 @@ class Terminated(Exception):
     """A signal has ended the run, and its work is saved.
 
     Args:
-        number: the signal.
-        saved: says what is saved, and where.
+        number: The signal's number.
+        saved: A phrase for the user that says what was saved, and where.
     """
 
     def __init__(self, number: int, saved: str) -> None:
@@ -47,13 +47,13 @@ class Terminated(Exception):
 class StopSignal:
     """From `watch` to `leave`, SIGTERM, SIGHUP and the first Ctrl-C do not end the process; they set `asked`.
 
-    Ranks are told at different moments and have come to different batches. None can wait for the others there: one
-    that is ahead may be in the middle of a batch that needs a later one of theirs. So a thread of each rank says which
-    batch that rank has begun, and all go on to the last of these.
+    Ranks get the signal at different times, and are at different batches. A rank cannot simply stop and wait: another
+    rank may be ahead, inside a batch whose collectives need this rank. So a thread on each rank publishes which batch
+    that rank has begun, and all ranks continue through the latest of these batches.
 
     Attributes:
-        asked: whether this process has received a signal.
-        number: the signal that this rank or another has received; 0 until this one knows of it.
+        asked: Whether this process has received a signal.
+        number: The number of the signal that any rank has received, or 0 until this rank learns of it.
     """
 
     def __init__(self) -> None:
@@ -70,7 +70,7 @@ class StopSignal:
         self._left = threading.Event()
         self._console = ExitStack()
         self._is_under_torchrun = "TORCHELASTIC_RUN_ID" in os.environ
-        self._last_step_at: float | None = None  # while a slow step is still to be warned of
+        self._last_step_at: float | None = None  # None if no warning about slow steps is needed
 
     def watch(self) -> None:
         """Install the handlers."""
@@ -119,15 +119,18 @@ class StopSignal:
         return self._has_cut_short or (num_ranks() > 1 and default_store().check(["cut short"]))
 
     def may_have_ended_workers(self) -> bool:
-        """Whether the run can end where its loader raises: a signal to the process group ends its workers too."""
+        """Whether a signal may explain a loader's error, so that the run can stop normally. Only on a single rank.
+
+        A signal to the operating system's process group also ends the loader's workers.
+        """
         return self.asked and num_ranks() == 1
 
     def is_behind(self, num_batches: int, check: Callable[[], None] = lambda: None) -> bool:
-        """Whether the run ends behind so many batches; if not, the next one begins.
+        """Whether the run must stop after `num_batches` batches. If not, the next batch counts as begun.
 
         Raises:
-            RuntimeError: a rank does not say where it is.
-            Exception: what ``check`` raises, if a rank is gone.
+            RuntimeError: A rank has not published its batch within `PATIENCE` seconds.
+            Exception: Any error of ``check``, which is called during the wait to detect a lost rank.
         """
         self._warn_of_slow_step()
         if num_ranks() == 1:
@@ -167,7 +170,7 @@ class StopSignal:
         self.number = self.number or int(number)
         self.asked = True
         if hasattr(signal, "SIGCHLD"):  # torch's handler would raise in the middle of a batch if workers end too
-            with suppress(RuntimeError):  # as it does here for one that has ended already
+            with suppress(RuntimeError):  # torch's handler raises here if a worker has already ended
                 signal.signal(signal.SIGCHLD, _pass_over)
             signal.signal(signal.SIGCHLD, _pass_over)
         if number == signal.SIGINT:
@@ -204,7 +207,7 @@ class StopSignal:
 
 
 def _discard_output(closed_terminals: list[int]) -> None:
-    """Any print to one of these descriptors in the rest of the batch would raise."""
+    """Redirect the descriptors of closed terminals to the null device, since printing to them would raise."""
     for descriptor in closed_terminals:
         discarding = os.open(os.devnull, os.O_WRONLY)
         os.dup2(discarding, descriptor)
@@ -212,4 +215,4 @@ def _discard_output(closed_terminals: list[int]) -> None:
 
 
 def _pass_over(number: int, frame: FrameType | None) -> None:
-    """A handler that does nothing; with the default one Python complains of a signal that has come just before."""
+    """Ignore a signal. With the default handler, Python would complain about a signal that is already pending."""

@@ -83,12 +83,12 @@ def simulate(
     if job is None:
         model = simulation.model_of_file(cluster, described, counts, budget)
     else:
-        found, workloads = (
+        profile, workloads = (
             simulation.read_profile(Path(job), counts)
             if job.lower().endswith(".json")
             else simulation.measure_profile(job, counts, seed=seed, batch_size=batch_size, threads=threads)
         )
-        model = simulation.model_of_profile(Path(job).stem, found, workloads, counts, budget)
+        model = simulation.model_of_profile(Path(job).stem, profile, workloads, counts, budget)
     with refusing(ValueError):
         strategies = [*simulation.usual_strategies(model, described.bucket_bytes, period), *requested]
     simulation.run_simulation(cluster, described, model, strategies, world_sizes, bandwidths, stages, target, page)

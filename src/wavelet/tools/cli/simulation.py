@@ -55,10 +55,10 @@ from wavelet.tools.report.simulation import (
 from wavelet.waves.memory.plan import make_plan
 from wavelet.waves.memory.profile import Profile
 
-_AT_ONCE = 5
-"""Bandwidths in a table, so that it fits a terminal."""
+_BANDWIDTHS_PER_TABLE = 5
+"""This many fit the width of a terminal."""
 _RATES = tuple(2.0**exponent for exponent in range(-6, 7))
-"""Of the picture over bandwidths, relative to the cluster's."""
+"""The bandwidths in the report's plot, as multiples of the cluster's bandwidth."""
 
 
 def run_simulation(
@@ -72,11 +72,11 @@ def run_simulation(
     target: JsonFile | None,
     page: OutputFile | None,
 ) -> None:
-    """Simulate the cluster of the file at ``path``, and the same with other world sizes and bytes per second."""
+    """Simulate the cluster, also at other ``world_sizes`` and ``link_rates`` in bytes/s, and report the results."""
     cluster, alone = described.cluster, model.layers_for(strategies[0]).alone
     outcomes_on = partial(compare, strategies, model.layers_for, alone=alone)
     numbers, bandwidths = world_sizes, link_rates
-    if page:  # its pictures need both
+    if page:  # the report plots over both
         numbers = numbers or _powers(cluster)
         bandwidths = bandwidths or [share * cluster.inter.bytes_per_second for share in _RATES]
     with Bar("simulating", None):
@@ -100,8 +100,8 @@ def run_simulation(
     if world_sizes:
         show(efficiency_table(by_ranks))
     if link_rates:
-        for first in range(0, len(rows), _AT_ONCE):
-            show(bandwidth_table(rows[first : first + _AT_ONCE]))
+        for first in range(0, len(rows), _BANDWIDTHS_PER_TABLE):
+            show(bandwidth_table(rows[first : first + _BANDWIDTHS_PER_TABLE]))
         print(areas_sentence(areas(rows)))
     print("\n".join(sentences))
     if divided:
@@ -136,10 +136,13 @@ def _divided(
     stages: int,
     outcomes_on: Callable[[Cluster], list[Outcome]],
 ) -> dict[str, Any]:
-    """What a model gives that must be divided in ``stages``: samples a second over ranks, and whether it pays anyway.
+    """Simulate a model that is partitioned into ``stages``.
+
+    Return its samples per second for each world size in ``numbers``, and the factor by which data parallelism must
+    need more epochs for pipelines to finish first.
 
     Raises:
-        ValueError: the ranks are no whole pipelines, or there are too few layers.
+        ValueError: A world size is not a multiple of ``stages``, or the model has too few layers.
     """
     for number in (cluster.num_ranks, *numbers):
         if number % stages:
@@ -153,10 +156,10 @@ def _divided(
 
 
 def world_sizes_in(text: str | None) -> list[int]:
-    """The numbers of ranks in a list such as ``2,4,8``.
+    """Parse a list of world sizes such as ``2,4,8``.
 
     Raises:
-        CommandError: one is no number of ranks.
+        CommandError: An item is not a number from 1 to `MOST_RANKS`.
     """
     parts = [part.strip() for part in text.split(",")] if text is not None else []
     for part in parts:
@@ -166,10 +169,10 @@ def world_sizes_in(text: str | None) -> list[int]:
 
 
 def bandwidths_in(text: str | None) -> list[float]:
-    """The bytes a second in a list of rates such as ``10mbit,1gbit``, ascending.
+    """Parse a list of bandwidths such as ``10mbit,1gbit`` into bytes per second, in ascending order.
 
     Raises:
-        CommandError: one is no rate.
+        CommandError: An item is not a bandwidth.
     """
     if text is None:
         return []
@@ -180,7 +183,7 @@ def bandwidths_in(text: str | None) -> list[float]:
 
 
 def _powers(cluster: Cluster) -> list[int]:
-    """Hosts doubled until there are as many as the cluster has, and twice more."""
+    """Return world sizes that double from one host until they reach four times the cluster's size, up to 2**15."""
     counts = [cluster.ranks_per_host]
     while counts[-1] < 4 * cluster.num_ranks and counts[-1] * 2 <= 2**15:
         counts.append(2 * counts[-1])
@@ -188,7 +191,7 @@ def _powers(cluster: Cluster) -> list[int]:
 
 
 def usual_strategies(model: SimulatedModel, bucket_bytes: float, period: int) -> list[SimulatedStrategy]:
-    """Those that every simulation compares."""
+    """Return the strategies that every simulation compares."""
     several = [
         fast_waves(model.workloads["default"], count, bucket_bytes, predicts=True)
         if model.has_fast_waves(count)
@@ -200,16 +203,16 @@ def usual_strategies(model: SimulatedModel, bucket_bytes: float, period: int) ->
 
 
 def strategy_of(text: str) -> SimulatedStrategy:
-    """The one of `wavelet.exchange` that ``text`` makes.
+    """Return the simulation of the `wavelet.exchange` strategy that ``text`` describes, such as ``EASGD(4)``.
 
     Raises:
-        ValueError: there is none, it exchanges no weights, or it cannot be simulated.
+        ValueError: The strategy is unknown, does not exchange weights, or cannot be simulated.
     """
     import torch.distributed as dist
 
     with tempfile.TemporaryDirectory() as folder:  # torch has no store in memory on Windows
         store = dist.FileStore(str(Path(folder, "store")), 1)  # type: ignore[attr-defined]
-        dist.init_process_group("gloo", store=store, rank=0, world_size=1)  # without which there is no strategy
+        dist.init_process_group("gloo", store=store, rank=0, world_size=1)  # building a strategy needs a group
         try:
             chosen = complete_choice_of(text)()
             if not isinstance(chosen, exchange.Strategy):
@@ -220,13 +223,13 @@ def strategy_of(text: str) -> SimulatedStrategy:
 
 
 def _about(described: ClusterFile, model: SimulatedModel) -> dict[str, Any]:
-    """The fields that say what was simulated."""
+    """Return the JSON fields that describe the simulated cluster and model."""
     return {
         "command": "simulate",
         "versions": versions(),
         "cluster": asdict(described.cluster) | {"bucket_bytes": described.bucket_bytes},
         "model": {"name": model.name, "layers": [{"waves": k, **asdict(v)} for k, v in model.layers.items()]},
-        "workloads": {name: each.to_json() for name, each in model.workloads.items()} or None,
+        "workloads": {name: workload.to_json() for name, workload in model.workloads.items()} or None,
     }
 
 
@@ -235,7 +238,7 @@ def _fields(
     by_ranks: Sequence[Sequence[Outcome]],
     rows: Sequence[tuple[float, Sequence[Outcome]]],
 ) -> dict[str, Any]:
-    """The fields that say what came of it."""
+    """Return the JSON fields with the simulation's results."""
     over_bandwidths = [{"bytes_per_second": rate, **asdict(outcome)} for rate, row in rows for outcome in row]
     return {
         "outcomes": list(map(asdict, outcomes)),
@@ -252,7 +255,10 @@ def _title(name: str, cluster: Cluster) -> str:
 
 @dataclass(frozen=True)
 class SimulatedModel:
-    """What is trained: for each number of waves its seconds, and an interlock or None."""
+    """The model to simulate. `layers` holds its timings for each number of waves.
+
+    `interlocks` says, for each number of waves, where a forward waits for memory. An entry is None without a budget.
+    """
 
     name: str
     layers: dict[int, Layers]
@@ -261,13 +267,13 @@ class SimulatedModel:
     is_on_cpu: bool = True
 
     def has_fast_waves(self, count: int) -> bool:
-        """Whether so many asynchronous waves compute as the default does, which needs a CPU and no budget."""
+        """Whether `count` asynchronous waves use the default's fast path, which needs a CPU and no budget."""
         if count == 1 or not self.workloads or self.interlocks.get(count) is not None:
             return False
         return self.is_on_cpu and bool(self.workloads["default"].schedule.rewritten)
 
     def layers_for(self, strategy: SimulatedStrategy) -> Layers:
-        """What a strategy computes. A profile times one batch, so it is scaled to the workloads' several."""
+        """Return a strategy's layer timings. A profile times only one batch, so it is scaled to the workloads."""
         if not self.workloads:
             return self.layers[strategy.waves]
         if self.has_fast_waves(strategy.waves):
@@ -279,10 +285,10 @@ class SimulatedModel:
 
 
 def model_of_file(path: Path, described: ClusterFile, counts: Sequence[int], budget: str | None) -> SimulatedModel:
-    """The layers that the file gives.
+    """Return the model that the ``[model]`` table of a cluster file describes.
 
     Raises:
-        CommandError: it gives none, or a budget is asked for.
+        CommandError: The file has no such table, or a budget is given.
     """
     if described.model is None:
         raise CommandError(f"{path} has no [model]: give one, or a JOB, or the JSON of wavelet profile")
@@ -294,7 +300,7 @@ def model_of_file(path: Path, described: ClusterFile, counts: Sequence[int], bud
 def measure_profile(
     job: str, counts: Sequence[int], *, seed: int, batch_size: int | None, threads: int | None
 ) -> tuple[Profile, dict[str, Workload]]:
-    """Of one wave and of so many, measured now."""
+    """Profile a job with one wave and with each number of waves in `counts`, and record its workloads."""
     from wavelet.tools.cli.reports import profile_job, workloads_of
 
     set_threads(threads)
@@ -304,10 +310,10 @@ def measure_profile(
 
 
 def read_profile(path: Path, counts: Sequence[int]) -> tuple[Profile, dict[str, Workload]]:
-    """From a file of `wavelet profile`.
+    """Read a profile and its workloads from the JSON of `wavelet profile` or `wavelet plan`.
 
     Raises:
-        CommandError: the file is none, or the profile lacks a number of waves.
+        CommandError: The file has no valid profile, or the profile lacks a needed number of waves.
     """
     with refusing(ValueError):
         text = read_text(path)
@@ -320,16 +326,16 @@ def read_profile(path: Path, counts: Sequence[int]) -> tuple[Profile, dict[str, 
     if not isinstance(document, dict) or "profile" not in document:
         raise CommandError(f"{path} has no profile in it: give what wavelet profile JOB --json FILE has written")
     try:
-        found = Profile.from_json(document["profile"])
+        profile = Profile.from_json(document["profile"])
     except ValueError as error:
         raise CommandError(f"{path}: {error}") from error
-    missing = sorted({1, *counts} - found.timings.keys())
+    missing = sorted({1, *counts} - profile.timings.keys())
     if missing:
         wanted = ",".join(map(str, sorted({1, *counts})))
         raise CommandError(f"{path} was not measured with waves={missing[0]}: profile the job with --waves {wanted}")
     try:
         stored = document.get("workloads")
-        return found, {name: Workload.from_json(stored[name]) for name in ("plain", "default") if stored}
+        return profile, {name: Workload.from_json(stored[name]) for name in ("plain", "default") if stored}
     except (AttributeError, KeyError, TypeError, ValueError) as error:
         raise CommandError(f"{path} has damaged workloads ({error}): profile the job again") from error
 
@@ -337,7 +343,7 @@ def read_profile(path: Path, counts: Sequence[int]) -> tuple[Profile, dict[str, 
 def model_of_profile(
     name: str, found: Profile, workloads: dict[str, Workload], counts: Sequence[int], budget: str | None
 ) -> SimulatedModel:
-    """The layers of a profile; with a budget, the interlocks that keep it."""
+    """Return the model that the profile `found` describes. With a budget, plan where its waves wait for memory."""
     interlocks: dict[int, Any] = dict.fromkeys(counts)
     with refusing(ValueError):
         if budget is not None:

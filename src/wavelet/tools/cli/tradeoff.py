@@ -23,7 +23,7 @@ PLAIN = "plain loop"
 
 
 class Tried(NamedTuple):
-    """A job that has trained a few steps within a budget."""
+    """The plan, schedule and speed of a job that has trained a few steps within a budget."""
 
     name: str
     plan: Plan
@@ -32,7 +32,7 @@ class Tried(NamedTuple):
     is_default: bool = False
 
     def point(self) -> Point:
-        """Return its point on the report's plot."""
+        """Return this measurement's point in the report's plot of speed against memory."""
         name = self.name if self.name == PLAIN else f"budget {self.name}"
         return Point(
             "default" if self.is_default else name,
@@ -43,7 +43,7 @@ class Tried(NamedTuple):
         )
 
     def to_json(self) -> dict[str, Any]:
-        """Return plain values."""
+        """Return the measurement as JSON-serializable values."""
         return {
             "system": self.name,
             "step_bytes": self.plan.peak_step_bytes,
@@ -65,7 +65,7 @@ def try_budget(job: Job, batch: Any, name: str, *, steps: int = 4, **options: An
     """Train a copy of the job on one batch, with these options of the engine.
 
     Raises:
-        BudgetError: nothing fits.
+        BudgetError: No schedule fits the budget.
     """
     with copy_of(job) as copy, WavesLoop(copy, exchange=Alone(), **options) as loop:
 
@@ -78,34 +78,34 @@ def try_budget(job: Job, batch: Any, name: str, *, steps: int = 4, **options: An
 
 
 def measure_tradeoff(job: Job, batch: Any) -> list[Tried]:
-    """Measure what fits of: the plain loop, the default, and a half and a quarter of the default's step memory."""
-    found: list[Tried] = []
+    """Measure the plain loop, the default, and budgets of 1/2 and 1/4 of the default's step memory, if they fit."""
+    trials: list[Tried] = []
     with suppress(BudgetError):
-        # It may not fit into this machine, or the system may not tell.
+        # The plain loop may not fit into memory, or the operating system may not report how much is free.
         with measuring("the plain loop's speed and memory"), suppress(ValueError):
             plain = try_budget(job, batch, PLAIN, steps=1, waves=1, microbatches=1, budget="auto")
             if "recomputed" not in plain.schedule.reason:  # it fits, and a ratio measures it exactly
-                found.append(try_budget(job, batch, PLAIN, waves=1, microbatches=1, budget="1x"))
+                trials.append(try_budget(job, batch, PLAIN, waves=1, microbatches=1, budget="1x"))
         with measuring("the default's speed and memory"):
-            free = try_budget(job, batch, "2x", budget="2x") if found else try_budget(job, batch, "1x", budget="1x")
-        found.append(free._replace(is_default=free.name == "2x"))  # within which no wave waits
+            free = try_budget(job, batch, "2x", budget="2x") if trials else try_budget(job, batch, "1x", budget="1x")
+        trials.append(free._replace(is_default=free.name == "2x"))  # no wave waits within 2x
         for divisor in (2, 4):
             budget = free.plan.resting_bytes + free.plan.peak_step_bytes // divisor
             with measuring(f"the speed within {mebibytes(budget)} MiB"):
-                found.append(try_budget(job, batch, f"{mebibytes(budget)} MiB", budget=budget))
-    return found
+                trials.append(try_budget(job, batch, f"{mebibytes(budget)} MiB", budget=budget))
+    return trials
 
 
 def tradeoff_table(found: Sequence[Tried]) -> Table:
-    """Return the table of what was measured."""
+    """Return the table of speed and memory for each measured budget."""
     numbers = ("step MiB", "samples/s", "microbatches", "waves")
     table = Table("Speed against memory, measured on the first batch", ("budget", *numbers), numbers=numbers)
-    for each in found:
+    for trial in found:
         table.row(
-            each.name,
-            mebibytes(each.plan.peak_step_bytes),
-            significant(each.samples_per_second),
-            str(each.schedule.microbatches),
-            str(each.schedule.waves),
+            trial.name,
+            mebibytes(trial.plan.peak_step_bytes),
+            significant(trial.samples_per_second),
+            str(trial.schedule.microbatches),
+            str(trial.schedule.waves),
         )
     return table

@@ -179,7 +179,7 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
     page, traced = output_file(report, force), output_file(trace, force)
     _check_distinct(target, page, traced, output)
     if update is None and given(context, "resync"):
-        update = RuleOption.neighbour  # the only rule that has it
+        update = RuleOption.neighbour  # the only rule that resyncs
     options: dict[str, Any] = {
         "waves": waves,
         "update": None if update is None else update.value,
@@ -191,7 +191,7 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
         **({} if streams is StreamsOption.auto else {"streams": streams.value}),
     }
     _check(given(context, *_NOT_PLAIN), options, plain, steps, epochs)
-    at = _check_saving(save, resume, given(context, "every", "resume", "keep"))
+    resume_from = _check_saving(save, resume, given(context, "every", "resume", "keep"))
     recipe = Recipe(lr_schedule, lr_warmup, bf16=bf16, fp16=fp16, update=update)
     if not (keeps_weights or dry_run):
         tell("The trained weights will be discarded. To keep them, give --output PATH.")
@@ -239,7 +239,7 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
     loop = _loop(loaded, options, compile, choice, recipe)
     stop, saver = StopSignal(), None
     if save is not None:
-        assert isinstance(loop, WavesLoop)  # --plain does not know --save
+        assert isinstance(loop, WavesLoop)  # --plain excludes --save
         saver = Saver(
             save,
             loaded,
@@ -252,7 +252,7 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
             schedule=schedule,
             data=data.fingerprint() if data else None,
         )
-        _begin(saver, loaded, at, force=force)
+        _begin(saver, loaded, resume_from, force=force)
     validator = Validator(loaded, None if plain or no_fast_evaluation else options)
     validates_epochs = is_pretrained(job) if validate is None else validate is ValidateOption.epochs
     with stop if keeps_weights else contextlib.nullcontext():
@@ -287,9 +287,9 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
         target.write(train_results.document(loaded, seed, loop, settings, outcome))
     try:
         train_results.show_result(loaded, loop, options, outcome, agreement)
-    finally:  # the result does not wait for these measurements, and a closed pipe does not lose them
+    finally:  # the report is slow, so it comes after the result, but a closed pipe must not prevent it
         if page or traced:
-            assert isinstance(loop, WavesLoop)  # --plain knows neither
+            assert isinstance(loop, WavesLoop)  # --plain excludes --report and --trace
             train_results.draw(loaded, loop.engine, outcome, page, traced, compares=not brief_report)
     if is_pretrained(job) and not (steps or epochs):
         needs_force = any((output, target, page, traced, save))  # another run would overwrite their files
@@ -316,15 +316,15 @@ def _show_loaded(job: Job, *, has_shown_data: bool) -> None:
 
 
 def _check_saving(save: Path | None, resume: str, typed: list[str]) -> int | str:
-    """What to resume from: ``auto``, ``never`` or a step.
+    """Validate the checkpoint options, and return what to resume from: ``auto``, ``never`` or a step.
 
     Args:
-        save: the folder, if any.
-        resume: as it was typed.
-        typed: those of the other options that were typed.
+        save: The value of ``--save``.
+        resume: The value of ``--resume``.
+        typed: The options on the command line that need ``--save``.
 
     Raises:
-        CommandError: they make no sense.
+        CommandError: ``--save`` is needed but missing, or ``--resume`` is invalid.
     """
     if save is None and typed:
         belong = "belongs" if len(typed) == 1 else "belong"
@@ -348,10 +348,10 @@ def _check_distinct(*outputs: OutputFile | ModelOutput | None) -> None:
 
 
 def _write_model(job: Job, output: ModelOutput, num_steps: int, stop: StopSignal) -> None:
-    """Write the model as it is now.
+    """Write the model to ``--output``, or to a new path if a signal has cut the run short.
 
     Raises:
-        Terminated: a signal has cut the run short, and there are no checkpoints.
+        Terminated: A signal has cut the run short, and there are no checkpoints.
     """
     if not stop.has_cut_short():
         output.write(job)
@@ -375,7 +375,7 @@ def _count(option: str, text: str, limit: int) -> int | str:
 
 
 def _budget(text: str | None) -> int | str | None:
-    """The engine's `budget` from what was typed."""
+    """Parse ``--budget`` into the engine's argument."""
     if text is None:
         return None
     from wavelet.waves.memory.budget import Budget
@@ -387,7 +387,7 @@ def _budget(text: str | None) -> int | str | None:
 
 
 def _resync(text: str) -> int | str | None:
-    """The engine's `resync` from what was typed."""
+    """Parse ``--resync`` into the engine's argument."""
     if text.lower() in ("auto", "none"):
         return None if text.lower() == "none" else "auto"
     if text.isdecimal() and int(text) > 0:
@@ -396,7 +396,7 @@ def _resync(text: str) -> int | str | None:
 
 
 def _exchange(text: str | None, **flags: Any) -> Choice | None:
-    """The engine's `exchange` from what was typed; ``flags`` are the deprecated ones, None unless they were given."""
+    """Parse ``--exchange``. ``flags`` are the deprecated options for its arguments, each None unless it was given."""
     from wavelet.exchange.parsing import complete_choice_of
 
     flags = {name: value for name, value in flags.items() if value is not None}
@@ -438,10 +438,10 @@ def _check(typed: list[str], options: dict[str, Any], plain: bool, steps: int | 
 
 
 def _loop(job: Job, options: dict[str, Any], compile: bool, exchange: Choice | None, recipe: Recipe) -> Loop:
-    """The plain loop or the engine.
+    """Build the training loop: the plain loop or Wavelet's engine.
 
     Raises:
-        CommandError: the engine does not take this job or these options.
+        CommandError: The engine does not take this job or these options.
     """
     from wavelet.jobs.loops import PlainLoop, WavesLoop
 

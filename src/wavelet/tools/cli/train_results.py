@@ -19,12 +19,15 @@ from wavelet.tools.report.outputfile import OutputFile
 from wavelet.tools.report.progress import tell
 
 _FEW_UPDATES = 50
-"""A rule of thumb. After about this many, MiniLM has less than half of the accuracy of an epoch on Banking77."""
+"""A rule of thumb. After this many updates on Banking77, MiniLM has less than half the accuracy of a full epoch."""
 _HIGH_ACCURACY = 0.95  # which leaves more epochs little to gain
 _TOO_SHORT = "the run recorded too little for a report or a trace: give more --steps, such as 10 for each --accumulate"
 _BRIEFLY = "--brief-report leaves that out."
 _STEPS_OF_A_REPORT = (100, 400)
-"""Its cost on MiniLM, in steady steps. The copies train about 60 batches, and each copy is checked and audited."""
+"""The range of a report's cost on MiniLM, in steady training steps.
+
+The model's copies train about 60 batches, and each copy is checked and audited.
+"""
 
 
 def document(job: Job, seed: int, loop: Loop, settings: dict[str, Any], outcome: TrainingResult) -> dict[str, Any]:
@@ -143,7 +146,7 @@ def show_result(job: Job, loop: Loop, options: dict[str, Any], outcome: Training
 
 
 def advise_more_epochs(num_steps: int | None, accumulate: int, accuracy: float | None, *, needs_force: bool) -> None:
-    """Say so if the default of one epoch, which has ``num_steps`` batches, is short and has left room to learn."""
+    """Suggest more epochs if the default single epoch of ``num_steps`` batches was short and left room to learn."""
     num_updates = math.ceil((num_steps or 0) / accumulate)
     if 0 < num_updates < _FEW_UPDATES and (accuracy is None or accuracy < _HIGH_ACCURACY):
         options = f"--epochs {math.ceil(_FEW_UPDATES / num_updates)}{' --force' if needs_force else ''}"
@@ -154,7 +157,7 @@ def advise_more_epochs(num_steps: int | None, accumulate: int, accuracy: float |
 
 
 def _show_sending(engine: Wavelet) -> None:
-    """Which layer goes when, where layers go at different times."""
+    """Print when each layer is synchronized, if the strategy sends layers at different steps."""
     from wavelet.exchange.sync.streaming import Streaming
 
     exchange = engine.runtime.exchange

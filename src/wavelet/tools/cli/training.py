@@ -32,7 +32,7 @@ from wavelet.waves.schedules import Schedule
 
 NUM_FINAL_LOSSES = 10
 NUM_RECORDED = 24
-"""Batches that a report or a trace shows."""
+"""The number of batches that a report or a trace shows."""
 NUM_REPLAYED = 4
 
 _ALIKE = (
@@ -43,13 +43,13 @@ _ALIKE = (
 
 @dataclass(frozen=True)
 class TrainingResult:
-    """What came of a run.
+    """The results of a training run.
 
     Args:
-        fields: of the JSON.
-        spans: of the batches that were recorded.
-        schedule: the one that most batches ran, since a short last batch may run another; None without an engine.
-        failure: what ended the validation, which must not lose the rest.
+        fields: The results to write to the JSON file.
+        spans: The timeline of the recorded batches, for a report or a trace.
+        schedule: The schedule that most batches ran, since a short last batch may differ. None for the plain loop.
+        failure: The exception that ended the final validation. It is raised only after the results are written.
     """
 
     fields: dict[str, Any]
@@ -76,10 +76,10 @@ class _UntilStopped:
 class _EpochValidation:
     """Validates the model before a run and between its epochs.
 
-    All ranks validate, since the others would wait for rank 0 anyway, and might take it for lost.
+    All ranks validate, since the other ranks would wait for rank 0 anyway, and might time out.
 
     Attributes:
-        results: the ``step`` and the `Metrics` of each validation so far.
+        results: The ``step`` and the `Metrics` of each validation so far.
     """
 
     def __init__(self, job: Job, validator: Validator, loop: Loop, stop: StopSignal, phases: PhaseLog) -> None:
@@ -103,7 +103,7 @@ class _EpochValidation:
                 metrics = self._validator.metrics(_UntilStopped(self._job.validation, self._stop))
         except _Cancelled:
             return
-        except Exception as error:  # it must not cost the steps so far
+        except Exception as error:  # a failed validation must not lose the training so far
             warn(f"the validation {moment} has failed, and the run goes on: {error!r}", WaveletWarning)
             return
         self.results.append({"step": step, **metrics._asdict()})
@@ -151,7 +151,7 @@ def run(
         bar.update(before)
         warmup, behind = warmup_batches(waves), 0
         if isinstance(loop, WavesLoop) and loop.engine.update == "synchronous":
-            # Neither the end of the warm-up nor reading a loss may part batches that could overlap.
+            # Neither the end of the warm-up nor reading a loss may separate batches that could overlap.
             behind = loop.engine.accumulate - 1
             warmup += -(loop.engine.runtime.num_accumulated + warmup) % loop.engine.accumulate
         count = warmup if left is None else min(warmup, left)
@@ -173,7 +173,7 @@ def run(
         }
         log.flush()
         if saver:
-            saver.finish()  # before the flush: a longer run goes on in the open round
+            saver.finish()  # before the flush, so that a resumed run can continue the unfinished update
         loop.flush()
     peak = peak_resident_bytes()
     final = losses[-NUM_FINAL_LOSSES:]
@@ -200,7 +200,7 @@ def run(
 def _batches(
     job: Job, loop: Loop, epochs: int | None, stop: StopSignal, saver: Saver | None
 ) -> tuple[LoaderPosition[Any], Iterator[Any]]:
-    """The run's position in its loader, and its batches until a signal ends it."""
+    """Return the loader's position, and an iterator over the batches that stops early on a signal."""
     if saver:
         return saver.position, noted(saver.batches())
     position = LoaderPosition(job.loader, epochs)
@@ -209,7 +209,7 @@ def _batches(
 
 
 def num_steps(job: Job, steps: int | None, epochs: int | None) -> int | None:
-    """The batches of the whole run; None if its loader has no length."""
+    """Return the number of batches in the whole run, or None if that depends on a loader without a length."""
     if steps:
         return steps
     try:
@@ -219,7 +219,10 @@ def num_steps(job: Job, steps: int | None, epochs: int | None) -> int | None:
 
 
 def _speed(job: Job, num_timed: int, stopwatch: Stopwatch) -> dict[str, Any]:
-    """The steady speed also leaves out the checks and audits, which become rare in a long run."""
+    """Return the JSON fields for the speed, without the time spent on validation.
+
+    The steady speed also leaves out the checks and audits, which become rare in a long run.
+    """
     num_samples = num_timed * job.samples_per_batch * num_ranks()
     seconds = stopwatch.seconds() - stopwatch.by_phase().get(Phase.VALIDATING, 0.0)
     return {
@@ -231,7 +234,7 @@ def _speed(job: Job, num_timed: int, stopwatch: Stopwatch) -> dict[str, Any]:
 
 
 def validate(job: Job, validator: Validator, trained: TrainingResult, stop: StopSignal) -> TrainingResult:
-    """Add the validation's results on rank 0. If it fails, or a signal cancels it, the result holds that instead."""
+    """Validate on rank 0, and add the metrics to the result. An error or a signal becomes the result's `failure`."""
     if job.validation is None or not is_first():
         return trained
     cancelled = "the training is complete, and only the validation is left out"
@@ -268,11 +271,11 @@ def _counting(source: Iterator[Any], loop: WavesLoop, schedules: Counter[Schedul
 def replay(job: Job, batch: Any, schedule: Schedule, update: str, accumulate: int) -> tuple[Plan, list[TimelineSpan]]:
     """Record a copy of the job on one batch, with a finished run's rule and numbers of microbatches and waves.
 
-    Only an engine with a budget records its blocks, and a budget can change how batches are split. So a run without
-    one is never given one: its copy is, and a budget so large that no wave waits.
+    Only an engine with a budget records its blocks, but a budget can change how batches are split. So the real run is
+    never given a budget for this purpose. The copy gets a budget so large that no wave waits.
     """
     options: dict[str, Any] = {"microbatches": schedule.microbatches, "trim": schedule.trimmed}
-    if update != "synchronous":  # which has the paper's schedule under a budget
+    if update != "synchronous":  # under a budget, an asynchronous rule uses the paper's schedule
         options = {"update": update, "accumulate": accumulate}
     budget = f"{schedule.waves + 1}x"
     with measuring("the timeline of a copy"), copy_of(job) as copy:
@@ -286,7 +289,7 @@ def replay(job: Job, batch: Any, schedule: Schedule, update: str, accumulate: in
 
 
 def _record(loop: WavesLoop, source: Iterator[Any], left: int | None, on_loss: Any) -> tuple[list[TimelineSpan], int]:
-    """Train some batches and give what the waves did meanwhile; nothing where there is no plan yet."""
+    """Train some batches, and return their timeline and their number. Without a memory plan, train none."""
     runtime, plan = loop.engine.runtime, loop.engine.plan
     if plan is None or left == 0:
         return [], 0
