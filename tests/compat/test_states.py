@@ -27,7 +27,7 @@ def assert_continues(folder, loaded, continued, rank=0):
 
 def resume(rank, size, program, folder):
     if program.batch_norm:  # ranks do not inherit the filter of this module
-        warnings.filterwarnings("ignore", ".*BatchNorm takes its statistics from microbatches")
+        warnings.filterwarnings("ignore", ".*BatchNorm takes its statistics from")
     with wavelet.Checkpoints(folder / "run") as checkpoints, programs.running(program, 1, rank) as (parts, train):
         step, values, _ = checkpoints.load(**parts)
         assert (step, values) == (program.saved_at, {"note": "kept"})

@@ -43,7 +43,7 @@ Make = Callable[..., ReplicaRuntime]
 
 def choose_waves(engine: Runtime, batch: Any) -> int:
     """Choose one or two waves by measuring both on copies of the model, with the engine's first batch."""
-    options, request = engine.options, engine.options.request
+    options, request = engine.options, engine.options.memory_limit
     model, optimizer, replicate = engine.model, engine.optimizer, options.replicate
     settings, accumulate = options.settings, engine.accumulate
     batch = move(batch, None, copy=True)  # the loss function may modify the batch in place
@@ -61,7 +61,7 @@ def choose_waves(engine: Runtime, batch: Any) -> int:
             settings=replace(settings, accumulate=accumulate, resync=None),
             grad_scaler=copy.deepcopy(options.grad_scaler),
             after_update=None,
-            request=request,
+            memory_limit=request,
             exchange=None,
             chosen=False,
         )

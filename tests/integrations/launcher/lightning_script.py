@@ -50,7 +50,7 @@ def make_trainer(kind=Trainer, **arguments):
 class Reports(Language):
     def on_train_end(self):
         engine = getattr(self.trainer.strategy, "engine", None)
-        has_budget = engine is not None and engine.runtime.options.request is not None
+        has_budget = engine is not None and engine.runtime.options.memory_limit is not None
         torch.save((self.state_dict(), has_budget), f"{sys.argv[1]}/{self.global_rank}.pt")
         self.trainer.strategy.barrier()
 

@@ -20,7 +20,7 @@ MUTANTS = [
     Mutant(
         "products-widened-under-budget",
         "engine/synchronous/loss.py",
-        "may_widen=options.request is None",
+        "may_widen=options.memory_limit is None",
         "may_widen=True",
         "tests/waves/kernels/test_widened_products.py::test_checks_and_audits_make_float32_copies_only_without_a_budget",
     ),

@@ -263,7 +263,7 @@ class ReplicaRuntime(Runtime):
     @property
     def plan(self) -> Plan | None:
         """The plan under a budget, once the first 2K + 2 batches are submitted; None without one."""
-        request = self.options.request
+        request = self.options.memory_limit
         return self.memory.plan if self.waves else None if request is None else request.plan
 
     def drain(self) -> None:
@@ -443,7 +443,9 @@ class ReplicaRuntime(Runtime):
         self._rounds = Rounds(machinery.rule, self._user_state.read())
         has_batch_norm = any(isinstance(module, BatchNorm) for module in self._user_state.model.modules())
         min_samples = 2 if has_batch_norm else 1  # BatchNorm refuses one sample
-        self._division = Division(self.waves, min_samples, self.options.words.whole, again=self.options.request is None)
+        self._division = Division(
+            self.waves, min_samples, self.options.words.whole, again=self.options.memory_limit is None
+        )
         self._checkers = machinery.forward.runners.checkers
         self._lifecycle.begin(machinery)
         if self.waves > 1 and self._lifecycle.serializes_waves:

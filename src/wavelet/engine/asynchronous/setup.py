@@ -60,7 +60,7 @@ def make_machinery(options: Options, user_state: UserState, num_waves: int) -> M
     check_sparse_gradients(options, model)
     exchange = meet_ranks(options, model, user_state.optimizer, where, num_waves)
     num_waves = exchange.of_first(num_waves) if options.chosen else num_waves
-    bounded = options.request is not None
+    bounded = options.memory_limit is not None
     device = make_device(where, num_waves, options.streams, bounded=bounded)
     replicas = make_replicas(model, num_waves, options.replicate, compile=options.compile)
     if sharded := is_sharded(model):
@@ -100,7 +100,7 @@ def make_machinery(options: Options, user_state: UserState, num_waves: int) -> M
         private_state = PrivateState(options.loss, model, replicas, user_state.attributes, refuses_state=refuses_state)
     forward = Forward(options, device, buffers, user_state, exchange, runners, weighs=make_rule.whole_rounds)
     return Machinery(
-        device, exchange, rule, waves, forward, Memory(options.request, waves, rule, device), private_state
+        device, exchange, rule, waves, forward, Memory(options.memory_limit, waves, rule, device), private_state
     )
 
 

@@ -67,7 +67,7 @@ def check_asynchronous_microbatches(options: Options, model: nn.Module) -> None:
 
 def check_sparse_gradients(options: Options, model: nn.Module) -> None:
     """Raise a ValueError if ranks would exchange sparse gradients under a budget, which cannot bound their sum."""
-    if options.exchange is None or options.request is None:
+    if options.exchange is None or options.memory_limit is None:
         return
     for name, module in model.named_modules():
         if getattr(module, "sparse", False) is True:
@@ -80,7 +80,7 @@ def check_sparse_gradients(options: Options, model: nn.Module) -> None:
 def needs_plain_forwards(options: Options, model: nn.Module) -> str:
     """Name a setting under which a wave's part of a batch must have one ordinary forward and backward, if any."""
     settings = {
-        "a budget or a plan": options.request is not None,
+        "a budget or a plan": options.memory_limit is not None,
         "a sharded model": is_sharded(model),
         "DDP": any(isinstance(module, nn.parallel.DistributedDataParallel) for module in model.modules()),
         "a compiled model": options.compile or is_compiled(model),

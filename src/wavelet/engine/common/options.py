@@ -198,7 +198,7 @@ class Options:
     """The validated arguments of an engine; see `wavelet.Wavelet`.
 
     Args:
-        request: The memory budget or plan that the user has asked for, or None.
+        memory_limit: The memory budget or plan that the user has asked for, or None.
         chosen: Whether Wavelet chooses the number of waves, so that the ranks must agree on it.
     """
 
@@ -212,7 +212,7 @@ class Options:
     streams: str
     replicate: Callable[[], nn.Module] | None
     timeout: float
-    request: Request | None
+    memory_limit: Request | None
     exchange: Choice | None
     chosen: bool
     tuning: Tuning

@@ -81,7 +81,7 @@ class EngineCore:
                 waves=waves,
                 accumulate=options.settings.accumulate,
                 timeout=options.timeout,
-                bounded=options.request is not None,
+                bounded=options.memory_limit is not None,
                 corrects=self._may_need_corrections,
             )
         self._forgotten = weakref.finalize(self, self.exchange.forget)

@@ -26,7 +26,7 @@ def run_loss(model: Model, options: Options, batch: Any) -> tuple[Tensor, float 
 
 def precision_of_checks(options: Options) -> Precision:
     """Return how checks and audits may compute in 16 bits."""
-    return Precision(options.autocast, may_widen=options.request is None)
+    return Precision(options.autocast, may_widen=options.memory_limit is None)
 
 
 def is_autocast(model: Model, options: Options) -> bool:

@@ -77,7 +77,7 @@ class Runner:
         self._model = model
         self._device = device
         self._options = options
-        has_budget = options.request is not None
+        has_budget = options.memory_limit is not None
         of_first = first.chooser if first else None
         self.chooser: Chooser = self.chooser_type(model, device, options, waves, first=of_first, is_bounded=has_budget)
         self.planner: BudgetPlanner | None = None

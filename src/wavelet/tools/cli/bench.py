@@ -38,6 +38,12 @@ _NOT_OF_RANKS = ("against", "waves", "update", "compile", "demo", "device", "row
 _NOT_PAIRED = ("against", "seconds", "waves", "update", "allocators")
 _NOT_OF_PAPER = (*_NOT_PAIRED, "rows", "steps", "compile", "rate", "exchange", "seed", "demo")
 
+_paired_option = functools.partial(typer.Option, rich_help_panel="Paired rounds, the default for pretrained models")
+_separate_option = functools.partial(typer.Option, rich_help_panel="Separate runs, the default for other jobs")
+_timed_option = functools.partial(typer.Option, rich_help_panel="Separate runs, also on several ranks")
+_ranks_option = functools.partial(typer.Option, rich_help_panel="Several ranks")
+_paper_option = functools.partial(typer.Option, rich_help_panel="The paper's experiments")
+
 
 def bench(
     context: typer.Context,
@@ -46,44 +52,44 @@ def bench(
         typer.Argument(metavar="JOB…", help="Jobs, job files or models; 'pretrained' and 'long' are suites."),
     ] = None,
     *,
-    rows: Annotated[str | None, typer.Option(help=f"In paired rounds: all, or some of {', '.join(ROWS)}.")] = None,
+    rows: Annotated[str | None, _paired_option(help=f"Systems to compare: all, or some of {', '.join(ROWS)}.")] = None,
     against: Annotated[
-        str | None, typer.Option(help="Baselines: plain or plain,ddp.", show_default="plain,ddp")
+        str | None, _separate_option(help="Baselines: plain or plain,ddp.", show_default="plain,ddp")
     ] = None,
     seconds: Annotated[
-        float | None, typer.Option(min=0.1, help="Approximate seconds per timed run.", show_default="5")
+        float | None, _timed_option(min=0.1, help="Approximate seconds per timed run.", show_default="5")
     ] = None,
     steps: Annotated[int | None, typer.Option(min=1, help="Timed batches, instead of --seconds.")] = None,
     rounds: Annotated[
         int | None, typer.Option(min=1, help="Runs of each system.", show_default="3; paired 8; paper 6")
     ] = None,
-    waves: Annotated[int, typer.Option(min=2, help="Number of waves and of DDP processes.")] = 2,
+    waves: Annotated[int, _separate_option(min=2, help="Number of waves and of DDP processes.")] = 2,
     update: Annotated[
-        list[RuleOption] | None, typer.Option(help="Update rule to measure; repeatable.", show_default="all")
+        list[RuleOption] | None, _separate_option(help="Update rule to measure; repeatable.", show_default="all")
     ] = None,
     compile: Annotated[
         bool | None, typer.Option(help="Also measure with torch.compile.", show_default="compile")
     ] = None,
     allocators: Annotated[
-        str | None, typer.Option(help="Allocators to measure, from glibc,tcmalloc,pool.", show_default="those found")
+        str | None, _timed_option(help="Allocators to measure, from glibc,tcmalloc,pool.", show_default="those found")
     ] = None,
-    ranks: Annotated[int | None, typer.Option(min=2, help="Compare with DDP on this many ranks.")] = None,
+    ranks: Annotated[int | None, _ranks_option(min=2, help="Compare with DDP on this many ranks.")] = None,
     rate: Annotated[
-        str | None, typer.Option(help="Bandwidth of each rank's link, such as 500mbit.", show_default="one host")
+        str | None, _ranks_option(help="Bandwidth of each rank's link, such as 500mbit.", show_default="one host")
     ] = None,
     exchange: Annotated[
         list[str] | None,
-        typer.Option(help="Strategy to measure, such as 'LocalSGD(period=8)'; repeatable.", show_default="none"),
+        _ranks_option(help="Strategy to measure, such as 'LocalSGD(period=8)'; repeatable.", show_default="none"),
     ] = None,
     batch_size: BatchSize = None,
     device: Device = None,
     seed: Seed = 0,
     demo: Annotated[bool, typer.Option("--demo", help="Run a short comparison with the plain loop.")] = False,
     paper: Annotated[
-        bool, typer.Option("--paper", help="Repeat the paper's experiments, on its models or on those that JOB names.")
+        bool, _paper_option("--paper", help="Repeat the paper's experiments, on its models or on those that JOB names.")
     ] = False,
     experiment: Annotated[
-        Experiment | None, typer.Option(help="With --paper: only data or model parallelism.", show_default="both")
+        Experiment | None, _paper_option(help="With --paper: only data or model parallelism.", show_default="both")
     ] = None,
     json: Json = None,
     force: Force = False,

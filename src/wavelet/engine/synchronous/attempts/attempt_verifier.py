@@ -36,7 +36,7 @@ class AttemptVerifier:
         self._leaf_ids: set[int] = set()  # the graph leaves of all forwards so far
         self._ledger = choice.ledger
         self.alarms = Alarms() if self._ledger is None else self._ledger.alarms
-        has_budget = options.request is not None  # a budget repeats even a plain forward that takes a new path
+        has_budget = options.memory_limit is not None  # a budget repeats even a plain forward that takes a new path
         self._verification = ForwardVerification(
             model.tree,
             list(model.others.values()),

@@ -79,7 +79,7 @@ class BatchGradient:
         self._split = choice.split
         self._request = request
         self._peers = peers
-        self._has_budget = options.request is not None
+        self._has_budget = options.memory_limit is not None
         bypasses_ddp = any(feature.bypasses_ddp for feature in choice.features)
         changes_bits = choice.schedule.waves > 1 or choice.is_verified or choice.ledger is not None
         self._may_be_abandoned = choice.is_verified or not choice.split.is_whole

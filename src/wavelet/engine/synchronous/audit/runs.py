@@ -92,7 +92,7 @@ def run_plainly(
         OSError: The disk or the host's memory is full.
     """
     model = workspace.model
-    has_budget = workspace.options.request is not None
+    has_budget = workspace.options.memory_limit is not None
     activations = Spill((*model.parameters, *model.module.buffers()), may_fill_gpu=not has_budget)
     results = Spill(may_fill_gpu=not has_budget)
     with ExitStack() as stack:

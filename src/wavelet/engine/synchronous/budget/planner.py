@@ -85,19 +85,19 @@ class BudgetPlanner:
         chooser: Chooser,
         waves: int,
     ) -> None:
-        assert options.request is not None
+        assert options.memory_limit is not None
         self._model = model
         self._options = options
         self._chooser = chooser
         self._waves = waves
-        budget = options.request.budget
-        self._given_plan = options.request.plan
+        budget = options.memory_limit.budget
+        self._given_plan = options.memory_limit.plan
         self._count_resting = partial(Resting.of, model, optimizer, device, exchange, waves=waves)
         self._footprints: dict[str, Footprint] = {}
         self._kinds_set_up: set[str] = set()
         self.room = Room(model, budget, self._given_plan)
         self.record = PlanRecord(model, self.room, waves, options.settings.accumulate, self._given_plan)
-        self.meter = Meter(model, device, options, options.request.blocks)
+        self.meter = Meter(model, device, options, options.memory_limit.blocks)
         self.gating = Gating(model, device, waves)
         self.inside = InsidePlanner(model, device, self.meter, options.timeout)
         unbounded = Chooser(model, device, options, waves, chooser.verdicts)

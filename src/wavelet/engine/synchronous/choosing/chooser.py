@@ -122,7 +122,7 @@ class Chooser:
         may_fill_memory = tuning.microbatches == "auto" and not is_bounded
         has_only_fast_path = tuning.microbatches == 1 and tuning.has_fast_path
         self._may_join = may_fill_memory and self._is_cpu
-        self._takes_shortcuts = not tuning.forces_microbatches and options.request is None
+        self._takes_shortcuts = not tuning.forces_microbatches and options.memory_limit is None
         self.passes_ddp_late = tuning.microbatches == "auto" or has_only_fast_path
 
     def shortcut(self, context: BatchContext) -> BatchChoice | None:
@@ -131,7 +131,7 @@ class Chooser:
         if self._takes_shortcuts:
             refusal = TOO_SMALL if self.fast_paths.is_tiny(context) else self._plain_like_earlier(context)
         if self._guard is not None:
-            refusal = self._guard.begin_choice(context, refusal, has_budget=self._options.request is not None)
+            refusal = self._guard.begin_choice(context, refusal, has_budget=self._options.memory_limit is not None)
         return None if refusal is None else BatchChoice.shortcut(context.batch, refusal)
 
     def choose(self, context: BatchContext, retry: Retry, limit: CheckLimit | None = None) -> BatchChoice:
@@ -382,7 +382,7 @@ class Chooser:
             text, remedy = self._model.need_for_one_call
         else:
             return None
-        needs_calls = self._options.request is not None or self._options.tuning.forces_microbatches
+        needs_calls = self._options.memory_limit is not None or self._options.tuning.forces_microbatches
         if needs_calls:
             consequence = "A budget or microbatches= needs several calls for a batch, and none of them can be undone"
         else:

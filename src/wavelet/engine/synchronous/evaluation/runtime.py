@@ -170,7 +170,7 @@ def _options_for(function: LossFunction, tuning: Tuning) -> Options:
         streams="auto",
         replicate=None,
         timeout=_TIMEOUT,
-        request=None,
+        memory_limit=None,
         exchange=None,
         chosen=False,
         tuning=tuning,

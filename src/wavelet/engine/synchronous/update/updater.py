@@ -120,7 +120,7 @@ class Updater:
             return []
         if self._ranks is not None or model.communicates:  # the exchange has written all of the gradient
             return []
-        if self._options.request is not None:  # a budget has measured the dense update
+        if self._options.memory_limit is not None:  # a budget has measured the dense update
             return []
         weights = {weight for module in model.tree.of_kind(nn.Embedding) for weight in module.parameters(recurse=False)}
         tables = [table for table in weights if table.grad is not None and table.numel() >= used_rows.MIN_ELEMENTS]
