@@ -91,7 +91,7 @@ def _common_shape(source: str, processor: Any) -> tuple[int, ...]:
     shapes = {tuple(_pixels(processor, Image.new("RGB", size)).shape) for size in _TRIAL_SIZES}
     if len(shapes) > 1:
         raise ValueError(
-            f"The image processor of {source} leaves images in different sizes, which make no batch: give another "
+            f"The image processor of {source} leaves images in different sizes, which cannot be stacked: give another "
             "model, or resize them in a job file."
         )
     return shapes.pop()

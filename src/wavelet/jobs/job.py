@@ -85,13 +85,11 @@ def _check_objects(job: Job) -> None:
     _require(isinstance(job.model, nn.Module), "model", job.model, "a torch.nn.Module")
     _require(isinstance(job.optimizer, Optimizer), "optimizer", job.optimizer, "a torch.optim.Optimizer")
     _require(callable(job.loss), "loss", job.loss, "a function loss(model, batch)")
-    _require(
-        _repeats(job.loader), "loader", job.loader, "a loader or a list, which can be gone through again and again"
-    )
+    _require(_repeats(job.loader), "loader", job.loader, "a loader or a list, which can be iterated again and again")
     _require(
         job.metric is None or callable(job.metric), "metric", job.metric, "a function metric(model, batch) or None"
     )
-    repeating = "a loader or a list of at least one batch, which can be gone through again and again, or None"
+    repeating = "a loader or a list of at least one batch, which can be iterated again and again, or None"
     validation: object = job.validation
     some = len(validation) > 0 if isinstance(validation, Sized) else _repeats(validation)
     _require(validation is None or (some and _repeats(validation)), "validation", validation, repeating)
@@ -170,7 +168,7 @@ def evaluate(
             losses.append(float(outcome["loss"] if isinstance(outcome, Mapping) else outcome))
             weights.append((weigh or _num_samples)(batch))
     if not weights:
-        raise ValueError("The validation data yielded no batch: pass something that yields some in every pass.")
+        raise ValueError("The validation data yielded no batch: pass a loader that yields batches in every pass.")
     return Evaluation(_mean(losses, weights), _mean(accuracies, weights) if accuracies else None)
 
 

@@ -57,7 +57,7 @@ def test_a_model_is_planned_in_shards(wavelet, tiny, tmp_path):
     assert all(shard.stays for shard in plan.shards)
     for options, said in (
         (("--budget", "2x"), "a ratio"),
-        (("--budget", "1GiB", "--waves", 2), "does not know --waves"),
+        (("--budget", "1GiB", "--waves", 2), "does not support --waves"),
     ):
         done = wavelet("plan", tiny, "--ranks", 4, *options)
         assert done.returncode == 2

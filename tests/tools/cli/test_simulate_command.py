@@ -76,7 +76,7 @@ def test_a_model_that_must_be_divided(wavelet, described):
         assert words in done.stdout
     done = wavelet("simulate", described, "--stages", 3)
     assert done.returncode == 2
-    assert "4 ranks are no whole pipelines" in done.stderr
+    assert "4 ranks do not form whole pipelines" in done.stderr
 
 
 def test_over_bandwidths(wavelet, described, tmp_path):
@@ -129,7 +129,7 @@ def test_a_job_and_its_profile(wavelet, described, tiny, tmp_path):
         (["bare.toml"], "bare.toml has no [model]: give one, or a JOB, or the JSON of wavelet profile"),
         (["c.toml", "missing.json"], "missing.json cannot be read"),
         (["c.toml", "empty.json"], "empty.json has no profile in it"),
-        (["c.toml", "text.json"], "text.json is no JSON"),
+        (["c.toml", "text.json"], "text.json is not JSON"),
         (["c.toml", "no-such-job"], "no-such-job"),
         (["c.toml", "--period", "0"], "Invalid value for '--period'"),
         (["c.toml", "--waves", "4"], "--waves 4 makes no sense"),

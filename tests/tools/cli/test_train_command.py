@@ -113,7 +113,7 @@ def test_refusals_in_a_process(refused, tiny, arguments, sentence):
         (["--resync", "0"], "give auto, none or a whole number from 1"),
         (["--resync", "4", "--update", "delayed"], "--resync belongs to --update neighbour"),
         (["--steps", "3", "--epochs", "1"], "--steps or --epochs, not both"),
-        (["--plain", "--waves", "3", "--update", "delayed"], "does not know --waves and --update"),
+        (["--plain", "--waves", "3", "--update", "delayed"], "does not support --waves and --update"),
         (["--json", "old.json"], "old.json exists; add --force"),
         (["--json", "."], "is a folder"),
     ],

@@ -184,7 +184,7 @@ def test_a_torn_checkpoint_is_named_and_left_out(here, tmp_path):
         (["--save", "small.py/run"], "the folder cannot be written (Not a directory)"),
         (["--every", "3", "--keep", "2"], "--every and --keep belong to --save"),
         (["--resume", "auto"], "--resume belongs to --save"),
-        (["--save", "run", "--plain"], "does not know --save"),
+        (["--save", "run", "--plain"], "does not support --save"),
     ],
 )
 def test_refusals(arguments, sentence, here, tmp_path):

@@ -156,7 +156,7 @@ def _check_paper(paper: bool, experiment: Experiment | None, others: Sequence[st
     if paper and others:
         raise CommandError(f"{', '.join(others)} cannot be combined with --paper: leave it out")
     if experiment and not paper:
-        raise CommandError("--experiment chooses one of the paper's: give --paper too")
+        raise CommandError("--experiment chooses one of the paper's experiments: give --paper too")
 
 
 def _check_length(seconds: float | None, steps: int | None) -> None:

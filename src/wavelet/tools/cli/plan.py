@@ -95,9 +95,9 @@ def plan(
     target = json_file(json, force)
     typed = given(context, "waves", "update", "accumulate")
     if ranks and typed:
-        raise CommandError(f"--ranks plans for the plain loop, which does not know {' and '.join(typed)}")
+        raise CommandError(f"--ranks plans for the plain loop, which does not support {' and '.join(typed)}")
     if cluster and not ranks:
-        raise CommandError("--cluster is of several ranks: give --ranks too")
+        raise CommandError("--cluster describes several ranks: give --ranks too")
     if waves != "auto" and not (waves.isdecimal() and 1 <= int(waves) <= 3):
         raise CommandError(f"--waves {waves} makes no sense: give auto, 1, 2 or 3")
     from wavelet.planning import plan_sharding

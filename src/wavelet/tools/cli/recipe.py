@@ -37,7 +37,7 @@ class ValidateOption(str, enum.Enum):
 LrSchedule = Annotated[ScheduleOption, typer.Option(help="Keep the learning rate, or let it fall to 0 by the end.")]
 LrWarmup = Annotated[str, typer.Option(help="Updates in which the learning rate rises from 0: a number, or as 5%.")]
 Bf16 = Annotated[bool, typer.Option("--bf16", help="Compute in bfloat16 under autocast. The weights stay as they are.")]
-Fp16 = Annotated[bool, typer.Option("--fp16", help="The same in float16, with loss scaling, for a T4 or V100.")]
+Fp16 = Annotated[bool, typer.Option("--fp16", help="Compute in float16 with loss scaling, for a T4 or V100.")]
 Validate = Annotated[
     ValidateOption | None,
     typer.Option(

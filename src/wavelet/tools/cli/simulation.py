@@ -146,7 +146,9 @@ def _divided(
     """
     for number in (cluster.num_ranks, *numbers):
         if number % stages:
-            raise ValueError(f"--stages {stages}: {number} ranks are no whole pipelines, give a multiple of {stages}")
+            raise ValueError(
+                f"--stages {stages}: {number} ranks do not form whole pipelines, give a multiple of {stages}"
+            )
     found = {number: rates(layers, cluster.resized(number), stages) for number in numbers or [cluster.num_ranks]}
     few, everyone = (
         next(outcome.efficiency for outcome in outcomes_on(cluster.resized(number)) if outcome.strategy == "DDP")
@@ -320,7 +322,7 @@ def read_profile(path: Path, counts: Sequence[int]) -> tuple[Profile, dict[str, 
     try:
         document = json.loads(text)
     except ValueError as error:
-        raise CommandError(f"{path} is no JSON: give what wavelet profile JOB --json FILE has written") from error
+        raise CommandError(f"{path} is not JSON: give what wavelet profile JOB --json FILE has written") from error
     if isinstance(document, dict) and isinstance(document.get("plan"), dict):  # a plan contains its profile
         document = document["plan"]
     if not isinstance(document, dict) or "profile" not in document:

@@ -171,7 +171,7 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
     keeps_weights = model is not None or save is not None
     _check_adapter_only(adapter_only, model)
     if brief_report and report is None:
-        raise CommandError("--brief-report says what --report holds: give --report FILE too")
+        raise CommandError("--brief-report shortens a report: give --report FILE too")
     if not is_first():  # rank 0 writes the files
         json = report = trace = model = None
     target = json_file(json, force)
@@ -338,7 +338,7 @@ def _check_saving(save: Path | None, resume: str, typed: list[str]) -> int | str
 
 def _check_adapter_only(adapter_only: bool, output: Path | None) -> None:
     if adapter_only and output is None:
-        raise CommandError("--adapter-only says what --output holds: give --output FOLDER too")
+        raise CommandError("--adapter-only chooses what is saved: give --output FOLDER too")
 
 
 def _check_distinct(*outputs: OutputFile | ModelOutput | None) -> None:
@@ -424,7 +424,7 @@ def _exchange(text: str | None, **flags: Any) -> Choice | None:
 def _check(typed: list[str], options: dict[str, Any], plain: bool, steps: int | None, epochs: int | None) -> None:
     """Refuse options that contradict each other."""
     if plain and typed:
-        raise CommandError(f"--plain trains the plain loop, which does not know {' and '.join(typed)}")
+        raise CommandError(f"--plain trains the plain loop, which does not support {' and '.join(typed)}")
     if "--resync" in typed and options["update"] != "neighbour":
         raise CommandError(
             f"--resync belongs to --update neighbour; under {options['update']} there is nothing to average"

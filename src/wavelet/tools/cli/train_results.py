@@ -122,7 +122,7 @@ def show_result(job: Job, loop: Loop, options: dict[str, Any], outcome: Training
     if fields["resumed_from"]:
         table.row("resumed from step", str(fields["resumed_from"]))
     complete = fields["resumed_from"] and not fields["steps"]
-    table.row("steps", "0: it had them all" if complete else str(fields["steps"]))
+    table.row("steps", "0, since the run was complete" if complete else str(fields["steps"]))
     table.row(f"training loss, last {min(NUM_FINAL_LOSSES, fields['steps'])}", significant(fields["training_loss"]))
     for validation in fields["validations"][:1]:
         if validation["step"] == 0:
