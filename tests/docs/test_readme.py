@@ -26,7 +26,7 @@ def test_the_means_leave_out_no_job(chart):
     for title, jobs in chart.stored_jobs().items():
         written = mean_of(over(systems, AS_WRITTEN) for systems in jobs.values())
         best = mean_of(map(over_best, jobs.values()))
-        speeds = (f"{chart.two_digits(speed)}×" for speed in (written.speed, written.run_speed, best.speed))
+        speeds = (f"{chart.two_digits(speed)}×" for speed in (written.speed, best.speed))
         assert f"| {title}, {len(jobs)} jobs | {' | '.join(speeds)} | {written.memory:.0%} |" in README.replace("*", "")
 
 
@@ -44,11 +44,20 @@ def test_the_tables_are_those_of_the_stored_rounds(chart):
         assert_published(table_of(script.stored_jobs(), script.PEERS))
 
 
-@pytest.mark.parametrize("name", ["speed.accuracy.run", "speed.images.ingredients"])
+@pytest.mark.parametrize("name", ["speed.accuracy.run", "speed.images.ingredients", "speed.whole_runs.run"])
 def test_a_script_prints_the_published_table(monkeypatch, name):
     monkeypatch.syspath_prepend(str(ROOT / "benchmarks"))
     script = importlib.import_module(name)
     assert_published(script.table_of(script.RESULTS))
+
+
+def test_the_whole_runs(monkeypatch):
+    monkeypatch.syspath_prepend(str(ROOT / "benchmarks"))
+    script = importlib.import_module("speed.whole_runs.run")
+    rows = script.table_of(script.RESULTS)
+    assert len(rows) == len(script.MODELS) + 1
+    for _, _, plain, ours, speed, _ in rows:
+        assert " ".join(f"| {plain} | {ours} | {speed.split()[0]}× |".split()) in README.replace("*", "")
 
 
 def test_the_steps_after_which_the_jobs_are_ahead(chart):

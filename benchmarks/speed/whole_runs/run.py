@@ -65,9 +65,9 @@ def measure(case: str, data: str, rounds: int) -> None:
     )
 
 
-def print_table() -> None:
+def table_of(path: Path) -> list[list[str]]:
     rows, medians = [], []
-    for case, result in harness.read_cases(RESULTS).items():
+    for case, result in harness.read_cases(path).items():
         runs = result["runs"]
         seconds = {system: [run["seconds"] for run in runs[system]] for system in LAUNCHERS}
         speeds = speedups(seconds[WAVELET], over=seconds[PLAIN])
@@ -77,7 +77,7 @@ def print_table() -> None:
         times = (f"{statistics.median(seconds[system]):.0f} s" for system in LAUNCHERS)
         rows.append([f"`{case}`", str(len(speeds)), *times, spread(speeds), metrics])
     rows.append(["Geometric mean", "", "", "", f"{statistics.geometric_mean(medians):.2f}", ""])
-    print_markdown("Whole runs", ["Script", "Rounds", *LAUNCHERS, "Speed", "Final metrics, without / with"], rows)
+    return rows
 
 
 def main() -> None:
@@ -88,7 +88,8 @@ def main() -> None:
     arguments = parser.parse_args()
     for case in arguments.cases:
         measure(case, arguments.data, arguments.rounds)
-    print_table()
+    columns = "Script", "Rounds", *LAUNCHERS, "Speed", "Final metrics, without / with"
+    print_markdown("Whole runs", columns, table_of(RESULTS))
 
 
 if __name__ == "__main__":
