@@ -108,7 +108,8 @@ def table_of(jobs: Mapping[str, Systems], peers: Sequence[str]) -> list[list[str
         return [*speeds, f"{written.memory:.2f} / {best.memory:.2f}"]
 
     whole_run = f"{RUN_STEPS} steps"
-    rows = [["Job", *peers, DEFAULT, whole_run, "Over the best peer", whole_run, "Memory", "Ahead from step"]]
+    over_peer = "Over the best peer", f"Over it in {whole_run}"
+    rows = [["Job", *peers, DEFAULT, whole_run, *over_peer, "Memory", "Ahead from step"]]
     ratios = {name: (over(systems, AS_WRITTEN), over_best(systems)) for name, systems in jobs.items()}
     for name, systems in jobs.items():
         of_peers = [f"{speed_of(systems, peer):.2f}" if peer in systems else "" for peer in peers]

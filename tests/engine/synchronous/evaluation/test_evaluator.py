@@ -11,8 +11,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import wavelet
-from tests.support.texts import Text, classify, logits, next_token, pooled, texts
-from tests.waves.skipping.test_prefix_guards import Causal
+from tests.support.texts import WORDS, Text, classify, logits, next_token, pooled, texts
 from wavelet.waves.batch import cost
 from wavelet.waves.batch.cost import SHORT_EVALUATION
 
@@ -83,9 +82,13 @@ def test_prefixes_are_shared_only_if_most_tokens_repeat_one(num_prompts, shares)
         return {"input_ids": ids, "attention_mask": (ids > 0).long(), "labels": ids.masked_fill(ids == 0, -100)}
 
     def loss(model, batch):
-        return F.cross_entropy(model(batch["input_ids"], None).flatten(0, 1), batch["labels"].flatten())
+        words, first, head = model
+        heads = first(words(batch["input_ids"]))[:, None]
+        attended = F.scaled_dot_product_attention(heads, heads, heads, is_causal=True)[:, 0]
+        return F.cross_entropy(head(attended).flatten(0, 1), batch["labels"].flatten())
 
-    model = Causal(lambda states, flags, gate: states).eval()
+    torch.manual_seed(0)
+    model = nn.ModuleList([nn.Embedding(WORDS, 8), nn.Linear(8, 8), nn.Linear(8, WORDS)]).eval()
     schedule = evaluated_like_plain(model, loss, map(prompted, range(3)))[-1]
     assert schedule.computed < 1
     assert ("shared prefixes" in schedule.rewritten) == shares
