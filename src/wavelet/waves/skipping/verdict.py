@@ -232,7 +232,8 @@ class SkipVerdict(StoredRecord):
     def from_state(cls, state: Mapping[str, Any]) -> SkipVerdict:
         """Restore a verdict, but look for compiled functions again, which the resumed program may no longer have."""
         verdict = super().from_state(state)
-        verdict.checks.num_inconclusive = state.get("inconclusive", verdict.checks.num_inconclusive)
+        if "inconclusive" in state:
+            verdict = replace(verdict, checks=replace(verdict.checks, num_inconclusive=state["inconclusive"]))
         lasting = {part: refusal for part, refusal in verdict.refused.items() if refusal.code is not Code.COMPILED}
         if lasting == verdict.refused:
             return verdict
