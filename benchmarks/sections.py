@@ -34,8 +34,8 @@ _SLOW_NETWORKS = "benchmarks/multi_rank/slow_networks/run.py DATA --cases"
 _PAPER = "-m wavelet bench --paper"
 _TWO_HOSTS = "benchmarks/papers/two_hosts/run.py DATA"
 _FEWER_ROUNDS = f"{_TWO_HOSTS} --rounds 3 --unlimited-rounds 2"
-_MAIN_SYSTEMS = "neighbour computing default default-2 predicted"
-_ALL_SYSTEMS = f"{_MAIN_SYSTEMS} no-kernels hook by-hand"
+_MAIN_SYSTEMS = "neighbour computing default exact default-2 exact-2 ddp-bf16 predicted"
+_ALL_SYSTEMS = f"{_MAIN_SYSTEMS} no-kernels hook"
 _RELATED = "benchmarks/papers/related/run.py DATA --cases"
 SECTIONS = {
     "text-classifiers": f"{_TEXT} minilm multilingual distilbert distilbert-unpadded",
@@ -106,10 +106,6 @@ SECTIONS = {
         f"two_hosts-{model}": f"{_FEWER_ROUNDS} --systems {_MAIN_SYSTEMS} --models {model}"
         for model in ("resnet-101", "vgg-19-bn", "bert")
     },
-    "two_hosts-by-hand": (
-        f"{_TWO_HOSTS} --models resnet-50 --systems neighbour by-hand --rounds 12 --unlimited-rounds 0 --steps 4 "
-        "--json benchmarks/papers/two_hosts/by_hand.json"
-    ),
     "two_hosts-simulated": "benchmarks/papers/two_hosts/simulate.py",
     "valley-margins": "benchmarks/papers/valley/run.py",
     "valley-readings": "benchmarks/papers/valley/readings.py DATA",

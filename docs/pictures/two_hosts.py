@@ -1,4 +1,4 @@
-"""Draws when one of two hosts computed and sent over the limited link, in one wave and in two.
+"""Draws when one of two hosts computed and sent over the limited link, with each form of the waves.
 
 python docs/pictures/two_hosts.py [RESULTS] [--png FILE]
 """
@@ -22,7 +22,8 @@ TOCK = "#56b99c"
 """A lighter shade of Wavelet's colour, since blue and orange mean forward and backward in the other pictures."""
 PANELS = {
     "default": ("One wave, the default", (palette.BASELINE,)),
-    "neighbour": ('Two waves, update="neighbour"', (palette.WAVELET, TOCK)),
+    "exact": ("Exact waves, overlap_forward=True", (palette.WAVELET, TOCK)),
+    "neighbour": ('The paper\'s rule, update="neighbour"', (palette.WAVELET, TOCK)),
 }
 Span = tuple[float, float]
 
@@ -40,13 +41,29 @@ def on_the_link(exchanges: list[list[Span]]) -> list[list[Span]]:
     return result
 
 
+def without(span: Span, pauses: list[Span]) -> list[Span]:
+    """Cut out of a span the pauses that lie inside it."""
+    start, end = span
+    edges = [start, *(edge for pause in pauses if start < pause[0] < end for edge in pause), end]
+    return list(zip(edges[::2], edges[1::2], strict=True))
+
+
+def spans_by_batch(timeline: dict[str, Any], activity: str) -> list[list[Span]]:
+    spans = timeline[activity]
+    if activity == "sending":
+        return on_the_link(spans)
+    if activity == "computing":
+        return [without(span, timeline["waiting"]) for span in spans]
+    num_parts = len(spans) // len(timeline["sending"])  # exact waves update bucket by bucket
+    return [spans[first : first + num_parts] for first in range(0, len(spans), num_parts)]
+
+
 def draw_timeline(axes: Axes, timeline: dict[str, Any], colors: tuple[str, ...]) -> None:
     for row, activity in enumerate(ROWS):
-        batches = on_the_link(timeline[activity]) if activity == "sending" else [[span] for span in timeline[activity]]
-        for number, spans in enumerate(batches):
+        for number, spans in enumerate(spans_by_batch(timeline, activity)):
             bars = [(start, end - start) for start, end in spans]
             color = colors[number % len(colors)]
-            axes.broken_barh(bars, (row - 0.4, 0.8), facecolor=color, edgecolor="white", linewidth=0.5)
+            axes.broken_barh(bars, (row - 0.4, 0.8), facecolor=color, linewidth=0, snap=False)
             if activity != "updating":  # whose bars are too narrow
                 start, width = max(bars, key=lambda bar: bar[1])
                 ink = "black" if color == TOCK else "white"
@@ -58,7 +75,7 @@ def draw_timeline(axes: Axes, timeline: dict[str, Any], colors: tuple[str, ...])
 
 
 def draw(case: dict[str, Any]) -> Figure:
-    figure = Figure(figsize=(8, 3.4), layout="constrained")
+    figure = Figure(figsize=(8, 4.8), layout="constrained")
     panels = figure.subplots(len(PANELS), sharex=True)
     for axes, (system, (title, colors)) in zip(panels, PANELS.items(), strict=True):
         timeline = case["timelines"][system]

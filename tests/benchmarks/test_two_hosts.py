@@ -28,7 +28,7 @@ def test_a_tiny_model_is_measured_simulated_and_drawn(tmp_path, capsys, monkeypa
     assert all(tables.speed_of(case, name, system) for name in tables.LINKS for system in tables.TITLES)
     sent = {system: turns[0].get("sent_bytes") for system, turns in case["groups"][0]["limited"].items()}
     shares = {"ddp": 1, "ddp-2": 0.5, "default": 1, "default-2": 0.5, "neighbour": 1, "plain": 0, "computing": 0}
-    shares |= {"hook": 1, "by-hand": 1}
+    shares |= {"hook": 1, "exact": 1, "exact-2": 0.5, "ddp-bf16": 0.5}
     assert {system: sent[system] / case["gradient_bytes"] for system in shares} == pytest.approx(shares, abs=0.2)
 
     simulate.main([path])
@@ -57,7 +57,8 @@ def test_a_turn_with_a_check_is_repeated(monkeypatch):
 
 
 def test_the_largest_model_has_one_asynchronous_engine_at_a_time():
-    wanted = [["neighbour", "computing"], ["default", "default-2"], ["predicted"], ["no-kernels"]]
+    wanted = [["neighbour", "computing"], ["default", "exact", "default-2"], ["exact-2", "ddp-bf16"]]
+    wanted += [["predicted"], ["no-kernels"]]
     assert systems.groups_for(575_000_000) == wanted
 
 

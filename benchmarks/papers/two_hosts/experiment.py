@@ -12,10 +12,9 @@ from typing import Any
 
 from helpers import harness
 from papers.two_hosts import timeline
-from papers.two_hosts.by_hand import ByHand
 from papers.two_hosts.link import AdjustableLink, all_reduce_seconds
 from papers.two_hosts.models import Training, training_of
-from papers.two_hosts.systems import BUCKETS_MB, ENGINES, Ddp, System, groups_for, try_buckets
+from papers.two_hosts.systems import BUCKETS_MB, ENGINES, NUM_FILLING, Ddp, System, groups_for, try_buckets
 from wavelet import Wavelet
 from wavelet.devices.allocator import give_back
 from wavelet.planning.simulation.recorder import Recorder
@@ -27,7 +26,7 @@ NUM_WARM_UP = 4
 """The first checks and audits fall into so many batches."""
 NUM_DRAWN = 6
 """The batches of a timeline: two that fill the pipeline, and two more for each wave."""
-DRAWN_MODELS, DRAWN_SYSTEMS = ("resnet-50", "tiny"), ("default", "neighbour")
+DRAWN_MODELS, DRAWN_SYSTEMS = ("resnet-50", "tiny"), ("default", "exact", "neighbour")
 
 
 class Experiment:
@@ -83,11 +82,10 @@ class Experiment:
     def measure_group(self, names: Sequence[str], *, is_drawn: bool) -> None:
         """Let these engines take turns with DDP, over both links."""
         self._link.set_rate(None)
-        engines = {name: self._warmed_up(name) for name in names if name != "by-hand"}
+        engines = {name: self._warmed_up(name) for name in names if name != "ddp-bf16"}
         turns = {name: system.turn for name, system in {"ddp": System(self._ddp.step), **engines}.items()}
-        if "by-hand" in names:
-            turns["by-hand"] = ByHand(self._training).turn
-            turns["by-hand"](self._training.batches[:NUM_WARM_UP])
+        if "ddp-bf16" in names:
+            turns["ddp-bf16"] = System(Ddp(self._training, self.result["bucket_mb"], compresses=True).step).turn
         if "default-2" in names:
             turns["ddp-2"] = System(self._ddp.step_accumulating).turn
         if "computing" in names:
@@ -108,7 +106,9 @@ class Experiment:
                 record = partial(timeline.record, system, self._training.batches[:NUM_DRAWN])
                 self.result["timelines"][name] = system.without_checks(record)
             self.result["schedules"][name] = str(system.engine.schedule)
-            if system.is_asynchronous:
+            if "exchange" in ENGINES[name].options:
+                self.result["schedules"][name] += f"; {system.engine.schedule.optimizations[-1]}"
+            if "update" in ENGINES[name].options:
                 self.result["overlaps"][name] = system.engine.schedule.overlap
             system.engine.close()
 
@@ -123,7 +123,9 @@ class Experiment:
             workload = recorder.workload()
             self.result["workloads"][name] = workload.to_json()
             self._used_bytes = max(gather(sum(workload.gradient_bytes(harness.NUM_RANKS))))
-        return System(engine.step, engine, is_asynchronous="update" in options)
+        if "exchange" in options:  # one update is in flight
+            return System(engine.step, engine, num_filling=options.get("accumulate", 1))
+        return System(engine.step, engine, num_filling=NUM_FILLING if "update" in options else 0)
 
 
 def rank_main(

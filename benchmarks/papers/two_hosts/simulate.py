@@ -28,7 +28,7 @@ from helpers import harness
 from papers.two_hosts.systems import NUM_WAVES
 from papers.two_hosts.tables import LINKS, TITLES, Case, seconds_of, turns_of
 
-SYSTEMS = "ddp", "default", "neighbour", "predicted", "no-kernels"
+SYSTEMS = "ddp", "default", "exact", "neighbour", "predicted", "no-kernels"
 MORE_RANKS = 8, 64
 
 
@@ -43,12 +43,14 @@ def workload_of(case: Case, link: str, system: str) -> Workload:
 
 def simulate(case: Case, link: str, system: str, num_ranks: int) -> float:
     """Return the seconds of a step."""
-    is_fast = system == "default" or case["overlaps"].get(system) == "exchange"
+    is_fast = system in ("default", "exact") or case["overlaps"].get(system) == "exchange"
     workload = workload_of(case, link, "computing" if is_fast else "plain")
     if system == "ddp":
         strategy = strategies.wait_free(case["bucket_mb"] * 2**20)
     elif system == "default":
         strategy = strategies.default(workload, BUCKET_BYTES)
+    elif system == "exact":
+        strategy = strategies.exact_waves(workload, BUCKET_BYTES)
     elif is_fast:
         strategy = strategies.fast_waves(workload, NUM_WAVES, BUCKET_BYTES, predicts=system == "predicted")
     else:

@@ -12,13 +12,15 @@ LINKS = "unlimited", "limited"
 TITLES = {
     "ddp": "DDP",
     "ddp-2": "DDP, accumulating 2",
+    "ddp-bf16": "DDP, bf16",
     "default": "default",
+    "exact": "exact waves",
     "default-2": "default, accumulate=2",
+    "exact-2": "exact waves, accumulate=2",
     "neighbour": "neighbour",
     "predicted": "predicted",
     "no-kernels": "neighbour, microbatches=1",
     "hook": "neighbour, with a hook",
-    "by-hand": "neighbour, by hand",
 }
 
 
@@ -57,7 +59,7 @@ def _shares(case: Case, link: str) -> dict[str, str]:
         "waves: neighbour × default": spread(speed_of(case, link, "neighbour", over="default")),
         "neighbour's step / the longer": spread(speedups(longer, over=seconds_of(case, link, "neighbour"))),
         "the bound: DDP's step / the longer": spread(speedups(longer, over=seconds_of(case, link, "ddp"))),
-        "neighbour × by hand": spread(speed_of(case, link, "neighbour", over="by-hand")),
+        "exact waves × default": spread(speed_of(case, link, "exact", over="default")),
         "with a hook × without": spread(speed_of(case, link, "hook", over="neighbour")),
     }
 

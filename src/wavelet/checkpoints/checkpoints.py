@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import os
-import signal
-import threading
-from collections.abc import Iterator
 from concurrent.futures import Future, wait
-from contextlib import contextmanager
 from functools import partial
-from types import FrameType, TracebackType
+from types import TracebackType
 from typing import Any, NamedTuple
 
 from wavelet._utils.formats.versions import NewerFormatError
+from wavelet._utils.interrupts import interrupts_later
 from wavelet._utils.text.warnings import CheckpointWarning, warn
 from wavelet.checkpoints.contents import Contents, Found, is_stateful
 from wavelet.checkpoints.folder import Folder
@@ -293,20 +290,3 @@ class Checkpoints:
         """Wait for the writer thread before a fork, so that the child cannot inherit a lock that it holds."""
         if self._writing is not None:
             wait([self._writing])
-
-
-@contextmanager
-def interrupts_later() -> Iterator[None]:
-    """Defer Ctrl-C until the block ends. The block must be short and must not wait."""
-    before = signal.getsignal(signal.SIGINT)
-    if threading.current_thread() is not threading.main_thread() or not callable(before):
-        yield
-        return
-    seen: list[tuple[int, FrameType | None]] = []
-    signal.signal(signal.SIGINT, lambda number, frame: seen.append((number, frame)))
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGINT, before)
-        if seen:
-            before(*seen[0])

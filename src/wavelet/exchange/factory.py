@@ -79,6 +79,15 @@ def check_exchange(
     return None if num_ranks == 1 else choice
 
 
+def choice_with_overlap(choice: object) -> Choice | None:
+    """Return the `Choice` for the user's ``exchange`` argument if it has ``overlap_forward=True``, or else None."""
+    if isinstance(choice, str):
+        from wavelet.exchange.parsing import complete_choice_of
+
+        choice = complete_choice_of(choice)()
+    return choice if isinstance(choice, Choice) and getattr(choice, "overlap_forward", False) else None
+
+
 def _trains_alone(model: nn.Module) -> bool:
     """Return whether a rank that was given no exchange needs none."""
     if not (dist.is_available() and dist.is_initialized()):

@@ -118,7 +118,7 @@ class Snapshot:
             yield
         for tensors, is_buffer in ((self._contents.buffers, True), (self._contents.parameters, False)):
             for name, tensor in tensors:
-                if name in self._withheld:
+                if name in self._withheld and not isinstance(tensor, Withheld):
                     self._capture(name, tensor, copies=is_buffer, is_buffer=is_buffer)
         vars(self).pop("_copies", None)
 

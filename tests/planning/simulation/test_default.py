@@ -38,6 +38,14 @@ def test_the_last_backward_of_the_first_layer_hides_communication(schedule, hidd
     assert (outcome.compute_seconds, outcome.seconds) == pytest.approx((6.5, 6.5 + 6 - hidden))
 
 
+@pytest.mark.parametrize(("rate", "exposed"), [(1e12, 0), (3e6, 0.5 + 0.5), (1e6, 1.5 + 1.5 + 0.25)])
+def test_exact_waves_hide_the_upper_layers_all_gather_behind_the_lower_layers_update_and_forward(rate, exposed):
+    """Both halves of the first layer's exchange are exposed. Its update and its forward then take 1.25 seconds."""
+    strategy = strategies.exact_waves(Workload(LAYERS, schedules.serial(1, 1), (1,)), 25e6)
+    outcome = simulate_strategy(strategy, LAYERS, Cluster(2, Link(rate, 0)), 1)
+    assert (outcome.seconds, outcome.sent_bytes) == pytest.approx((6.5 + exposed, 6e6), rel=1e-4)
+
+
 @pytest.mark.parametrize(("hosts", "used"), [(4, 0.4), (16, 0.8), (64, 1)])
 def test_more_ranks_use_more_rows(hosts, used):
     workload = Workload(LAYERS, schedules.serial(1, 1), (1,), (UsedRows(0, 1000, 0.2, 0.5),))

@@ -19,9 +19,9 @@ from wavelet._utils._torch.tensors import version_of, without_subclass_overrides
 from wavelet._utils.text.warnings import TrainingWarning, warn
 from wavelet.devices import local
 from wavelet.devices.fingerprint import fingerprints
-from wavelet.engine.asynchronous.guarded import Guard
 from wavelet.engine.asynchronous.replica import Replica
 from wavelet.engine.asynchronous.rules.rule import UpdateRule
+from wavelet.engine.common.guarded import Guard
 from wavelet.engine.optimizers import HyperParameters, changed_entries, members, read_hyper_parameters
 from wavelet.exchange.transport.fsdp import is_sharded, reshard
 from wavelet.waves.buffers_and_attributes import Attributes, BufferSlots, Values, cloned, fits

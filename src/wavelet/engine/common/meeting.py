@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import zlib
 from typing import Any
 
@@ -9,8 +10,11 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
+from wavelet._utils._torch.collectives import has_other_ranks
+from wavelet._utils.text.warnings import OptionWarning, warn
 from wavelet._version import __version__
 from wavelet.devices import tensors_in
+from wavelet.engine.common.forward_overlap import lasting_obstacle
 from wavelet.engine.common.options import Options
 from wavelet.engine.optimizers import Numbers, kind, read_hyper_parameters
 from wavelet.exchange import Alone, Exchange, connect
@@ -24,6 +28,9 @@ def meet_ranks(
     Raises:
         ValueError: The ranks differ in their settings or models.
     """
+    obstacle = lasting_obstacle(options, model, optimizer) if options.overlap_forward else None
+    if obstacle is not None and has_other_ranks():
+        warn(f"overlap_forward=True has no effect, because {obstacle.cause}. {obstacle.remedy}".rstrip(), OptionWarning)
     if options.exchange is None:
         return Alone()
     parameters, buffers, known = list(model.parameters()), list(model.buffers()), optimizer.state
@@ -49,9 +56,11 @@ def meet_ranks(
         "buffers": len(buffers),
         "state of the optimizer": f"{len(states)} entries with checksum {_checksum(outline)}",
     }
-    return connect(
-        options.exchange, device, facts, [*parameters, *buffers, *tensors_in([value for *_, value in states])]
-    )
+    choice = options.exchange
+    if obstacle is not None:
+        choice = copy.copy(choice)
+        vars(choice)["overlap_forward"] = False  # it is frozen, and a user's subclass may have any constructor
+    return connect(choice, device, facts, [*parameters, *buffers, *tensors_in([value for *_, value in states])])
 
 
 def _checksum(values: list[Any]) -> str:

@@ -216,6 +216,7 @@ class Options:
     exchange: Choice | None
     chosen: bool
     tuning: Tuning
+    overlap_forward: bool = False
 
     @property
     def tool(self) -> Tool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from torch import Tensor, nn
@@ -13,6 +14,7 @@ from torch.optim import Optimizer
 from wavelet._utils.fabric import allowing_any_backward
 from wavelet.devices import make_own_device, tensors_in
 from wavelet.devices.host import host_copies
+from wavelet.engine.common.forward_overlap import lasting_obstacle
 from wavelet.engine.common.meeting import meet_ranks
 from wavelet.engine.common.options import Options
 from wavelet.engine.common.runtime import OneCall
@@ -32,6 +34,7 @@ from wavelet.waves.skipping.masks import takes_mask
 from wavelet.waves.turns import NoProgressError
 
 if TYPE_CHECKING:
+    from wavelet.engine.synchronous.exact_waves.updater import OverlappingUpdater
     from wavelet.engine.synchronous.ranks.rank_sync import RankSync
     from wavelet.engine.synchronous.ranks.sharded import Sharding
 
@@ -85,7 +88,13 @@ class EngineCore:
                 corrects=self._may_need_corrections,
             )
         self._forgotten = weakref.finalize(self, self.exchange.forget)
-        self.updater = Updater(self.model, optimizer, options, self.exchange, self.ranks)
+        self._overlap_obstacle = lasting_obstacle(options, model, optimizer) if options.overlap_forward else None
+        self.overlapping: OverlappingUpdater | None = None  # the updater, if updates may overlap the next forward
+        if options.overlap_forward and self._overlap_obstacle is None:
+            from wavelet.engine.synchronous.exact_waves import updater
+
+            self.overlapping = updater.OverlappingUpdater(self.model, optimizer, options, self.exchange, self.ranks)
+        self.updater = self.overlapping or Updater(self.model, optimizer, options, self.exchange, self.ranks)
         self.runner = Runner(self.model, optimizer, self.device, self.exchange, options, waves)
         self.sharding: Sharding | None = None
         if self.model.is_sharded:
@@ -98,6 +107,8 @@ class EngineCore:
         if self.is_closed:
             return
         self.is_closed = True
+        if self.overlapping is not None:
+            self.overlapping.finish_if_possible()
         self._forgotten.detach()
         self.hooks.close()
         self.runner.close()
@@ -121,12 +132,14 @@ class EngineCore:
             raise RuntimeError("this engine is closed: make a new one, or use drain() where training goes on later.")
 
     @contextmanager
-    def call(self) -> Iterator[None]:
+    def call(self, *, is_step: bool = False) -> Iterator[None]:
         """Surround a call. An error leaves the engine usable, unless a wave hangs or other ranks wait for this one."""
         with self.calls, allowing_any_backward():
             try:
                 self.check_open()
                 self.device.enter()
+                if self.overlapping is not None:
+                    self.overlapping.begin_call(is_step=is_step)
                 if self.ranks is not None:
                     self.ranks.report_writes()
                 yield
@@ -137,6 +150,8 @@ class EngineCore:
                 raise
             finally:
                 self._is_exchanging = False
+                if self.overlapping is not None:
+                    self.overlapping.pending.watch_lookups()
 
     def copying(self, batch: Any) -> AbstractContextManager[None]:
         """Surround the work on a batch, whose values the host then reads from a GPU only once."""
@@ -185,6 +200,10 @@ class EngineCore:
     def finished(self, shares: Shares, norm: Tensor | None, schedule: Schedule) -> Step:
         """Count a batch, and return what the caller gets for it."""
         self.count_batches(self.num_batches + 1)
+        overlap = self._overlap_obstacle if self.overlapping is None else self.overlapping.status
+        if overlap is not None:
+            schedule = replace(schedule, optimizations=(*schedule.optimizations, overlap))
+            self.runner.report(schedule)
         to_host = self.device.to_host
         return FinishedStep(
             self.num_batches - 1,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from wavelet.exchange.choice import Choice, check_number, check_whole
@@ -27,6 +27,9 @@ class AllReduce(Choice):
         check_every: The number of exchanges between comparisons of the ranks' weights, or None to never compare.
         timeout: The seconds to wait for another rank before raising `ExchangeError`. Keep it below the engine's
             ``timeout``.
+        overlap_forward: Whether ``engine.step`` returns while the second half of the all-reduce is still travelling.
+            The next forward then hides that half, and any use of a weight first waits for its update. The training
+            stays the same up to rounding. If the overlap is not possible, ``engine.schedule.explain()`` says why.
 
     Raises:
         ValueError: An argument is invalid.
@@ -37,6 +40,7 @@ class AllReduce(Choice):
     compress: Literal["bf16", "fp16", "powersgd"] | None = None
     check_every: int | None = None
     timeout: float = 60
+    overlap_forward: bool = field(default=False, kw_only=True)
 
     def __post_init__(self) -> None:
         check_number("bucket_mb", self.bucket_mb, "a number of MB above 0")
@@ -44,4 +48,6 @@ class AllReduce(Choice):
             raise ValueError(f"compress={self.compress!r} is not known: use None, 'bf16', 'fp16' or 'powersgd'.")
         if self.check_every is not None:
             check_whole("check_every", self.check_every)
+        if not isinstance(self.overlap_forward, bool):
+            raise ValueError(f"overlap_forward={self.overlap_forward!r} makes no sense: use True or False.")
         super().__post_init__()

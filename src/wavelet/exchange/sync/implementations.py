@@ -10,13 +10,17 @@ from wavelet.exchange.algorithms.strategy import Strategy
 from wavelet.exchange.choice import Choice, implementation
 from wavelet.exchange.exchange import Exchange
 from wavelet.exchange.sync.async_messages import AsyncMessages
+from wavelet.exchange.sync.halves import AllReduceInHalves
 from wavelet.exchange.sync.local_updates import LocalUpdates
 from wavelet.exchange.sync.ordered import OrderedAllReduce
 from wavelet.exchange.sync.streaming import Streaming
 from wavelet.exchange.transport.channel import Channel
 from wavelet.exchange.transport.ranks import Ranks
 
-implementation.register(AllReduce, OrderedAllReduce)
+
+@implementation.register(AllReduce)
+def _run_all_reduce(choice: AllReduce, channel: Channel) -> Exchange:
+    return (AllReduceInHalves if choice.overlap_forward else OrderedAllReduce)(choice, channel)
 
 
 @implementation.register(Strategy)

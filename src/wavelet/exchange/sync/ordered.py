@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from wavelet.devices.fingerprint import fingerprints
 from wavelet.exchange.algorithms.all_reduce import AllReduce
-from wavelet.exchange.buckets import Bucket, BucketLayout, Parcel
+from wavelet.exchange.buckets import NUM_BUCKETS, Bucket, BucketLayout, Parcel
 from wavelet.exchange.compression.gradients import Coarse, Compression, Lower
 from wavelet.exchange.compression.power_sgd import PowerSGD
 from wavelet.exchange.corrections import summed_corrections
@@ -70,6 +70,8 @@ class OrderedAllReduce(AmongRanks):
         channel: The connection to the other ranks.
     """
 
+    _num_buckets = NUM_BUCKETS
+
     def __init__(self, choice: AllReduce, channel: Channel) -> None:
         super().__init__(channel)
         self._bucket_bytes = int(choice.bucket_mb * 2**20)
@@ -106,7 +108,7 @@ class OrderedAllReduce(AmongRanks):
         pattern = tuple(trained)
         layout = self._layout(pattern)
         is_coarse = wave in self._runtime.predicting
-        size = 1 + len(layout.buckets) if is_coarse else self._compression.collectives * len(layout.buckets)
+        size = 1 + len(layout.buckets) if is_coarse else self._num_collectives_for(layout)
         factor = (1.0 if is_coarse else self._factor) * self._runtime.inverse_loss_scale(wave)
         first = _no_residual if is_coarse else functools.partial(self._compression.first, wave)
         parcel = Parcel(layout, weights, factor, first)
@@ -179,9 +181,7 @@ class OrderedAllReduce(AmongRanks):
         else:
             by_rows = self._exchange_rows(flight, wave, tables, flight.parcel.factor)
             self._channel.wait(flight, lambda: flight.done)
-            for number, flat in enumerate(flight.parcel.flats):
-                assert flat is not None
-                flight.parcel.flats[number] = self._compression.unpack(flat, flight.sent[number + self._first_bucket])
+            self._receive_buckets(flight)
         self._numbers[wave] = _mean_numbers(flight.sent[0])
         if self._order is None and wave not in self._runtime.predicting:
             self._learn_order(flight.made, len(total))
@@ -231,7 +231,7 @@ class OrderedAllReduce(AmongRanks):
             order = self._order or list(reversed(range(len(pattern))))
             embeddings = self._embeddings(pattern)
             own = [index for index in order if pattern[index] and index not in embeddings]
-            self._layouts[pattern] = BucketLayout(self._runtime.weights[0], own, self._bucket_bytes)
+            self._layouts[pattern] = BucketLayout(self._runtime.weights[0], own, self._bucket_bytes, self._num_buckets)
         layout = self._layouts[pattern]
         self._current = layout
         return layout
@@ -315,8 +315,21 @@ class OrderedAllReduce(AmongRanks):
         flight.gone.add(number)
         flat = flight.parcel.pack(number, gradients)
         if wave not in self._runtime.predicting and not isinstance(self._compression, PowerSGD):
-            packed = self._compression.pack(wave, number, flight.parcel.layout.buckets[number], flat)
-            self._channel.put(flight, wave, number + self._first_bucket, packed)
+            self._put_bucket(flight, wave, number, flat)
+
+    def _num_collectives_for(self, layout: BucketLayout) -> int:
+        return self._compression.collectives * len(layout.buckets)
+
+    def _put_bucket(self, flight: Reduction, wave: int, number: int, flat: Tensor) -> None:
+        """Start to sum the packed bucket ``number`` over the ranks."""
+        packed = self._compression.pack(wave, number, flight.parcel.layout.buckets[number], flat)
+        self._channel.put(flight, wave, number + self._first_bucket, packed)
+
+    def _receive_buckets(self, flight: Reduction) -> None:
+        """Put the sums into the flight's buckets, once all of its collectives have ended."""
+        for number, flat in enumerate(flight.parcel.flats):
+            assert flat is not None
+            flight.parcel.flats[number] = self._compression.unpack(flat, flight.sent[number + self._first_bucket])
 
     def _correct(self, flight: Reduction, wave: int, gradients: Gradients, own: Gradients) -> None:
         """Add the ranks' corrections to the exchanged ``gradients``, if any rank has one."""

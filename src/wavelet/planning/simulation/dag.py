@@ -129,6 +129,12 @@ class Dag:
         self.tasks.append(Task("exchange", iteration, NETWORK, seconds, tuple(after), size))
         return len(self.tasks) - 1
 
+    def half_exchange(self, iteration: int, size: float, after: Iterable[int]) -> int:
+        """Add a reduce-scatter or an all-gather of ``size`` bytes, as half of an all-reduce, and return its index."""
+        seconds = self.cluster.all_reduce_seconds(size) / 2
+        self.tasks.append(Task("exchange", iteration, NETWORK, seconds, tuple(after), size / 2))
+        return len(self.tasks) - 1
+
     def send(self, iteration: int, size: float, others: int, after: Iterable[int], *, to_first: bool = False) -> int:
         """Add an exchange in which each rank sends ``size`` bytes to ``others`` ranks, and return its index.
 

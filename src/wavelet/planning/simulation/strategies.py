@@ -4,6 +4,7 @@
 gradients leave in buckets while the backward goes on, and the next batch is fetched meanwhile. *The default*: the
 actions of the engine's own schedule, with buckets leaving during the last backward. *Asynchronous waves*: as DDP, and
 up to K batches compute beside each other; on the fast path, one computes while the others exchange and update.
+*Exact waves*: as the default, but the second half of the all-reduce travels during the next forward.
 *Local SGD*: each rank alone, the mean of the weights every H iterations.
 *DreamDDP* (Tang et al., 2026): each iteration some of the layers' weights, beside the backward.
 """
@@ -18,7 +19,7 @@ from itertools import pairwise
 import torch
 
 from wavelet import exchange
-from wavelet.exchange.buckets import LEAST_BYTES, NUM_BUCKETS
+from wavelet.exchange.buckets import LEAST_BYTES, NUM_BUCKETS, NUM_BUCKETS_IN_HALVES
 from wavelet.exchange.compression.codecs import codec_of
 from wavelet.exchange.compression.gradients import Coarse
 from wavelet.exchange.partial_sync import MARGIN, least_bytes, partial_sync
@@ -36,6 +37,7 @@ It returns the index of the new task.
 """
 
 DEFAULT = "Wavelet default"
+EXACT_WAVES = "overlap_forward"
 
 MAX_PERIOD = 1000
 """The longest synchronization period, which is limited because every iteration of two periods is simulated."""
@@ -109,24 +111,64 @@ def default(workload: Workload, bucket_bytes: float) -> SimulatedStrategy:
     The layers' times are wall time with all waves at work, so one lane runs them. A layer's gradient is complete
     when the backwards that follow the last forward have left it. Used embedding rows follow the last bucket.
     """
-    actions = [action for action in workload.schedule.actions if action.kind != "weights"]
-    shares = [sum(workload.shares[index] for index in (action.microbatch, *action.joins)) for action in actions]
-    tail = 1 + max(place for place, action in enumerate(actions) if action.kind == "forward")
+    passes, last_share = _passes_of(workload)
 
     def build(dag: Dag, num_iterations: int) -> None:
         layers, buckets = dag.layers, _dense_buckets(workload, bucket_bytes)
         prefetcher = _Prefetcher(dag)
         for number in range(num_iterations):
             last = [*prefetcher.fetched(number), *prefetcher.after]
-            for action, share in zip(actions[:tail], shares, strict=False):
-                kind: TaskKind = "forward" if action.kind == "forward" else "backward"
+            for kind, share in passes:
                 last = [dag.add(kind, number, COMPUTE, share * sum(getattr(layers, kind)), last)]
             prefetcher.forwards += last
-            backward_done = dag.backward(number, last[0], [bucket.left for bucket in buckets], share=sum(shares[tail:]))
+            backward_done = dag.backward(number, last[0], [bucket.left for bucket in buckets], share=last_share)
             last = [backward_done[layers.num_layers], *dag.exchanges(number, buckets, backward_done)]
             prefetcher.after = [dag.update(number, _exchange_rows(dag, number, workload, last))]
 
     return SimulatedStrategy(DEFAULT, build)
+
+
+def exact_waves(workload: Workload, bucket_bytes: float) -> SimulatedStrategy:
+    """Model the default with ``AllReduce(overlap_forward=True)``. Simulate it with the workload's layers.
+
+    The last backward hides each bucket's reduce-scatter. The all-gathers follow in the opposite order, and the first
+    forward of the next batch updates each bucket when it reaches that bucket's first layer.
+    """
+    ((_, first_share), *later_passes), last_share = _passes_of(workload)
+
+    def build(dag: Dag, num_iterations: int) -> None:
+        layers, buckets = dag.layers, _dense_buckets(workload, bucket_bytes, NUM_BUCKETS_IN_HALVES)
+        # The layers before the first bucket come first, with the update of the embeddings that are sent by rows.
+        edges = [0, *(layers.num_layers - bucket.left for bucket in reversed(buckets)), layers.num_layers]
+        updates = [layers.update * bucket.size / layers.size for bucket in reversed(buckets)]
+        updates.insert(0, max(0.0, layers.update - sum(updates)))
+        prefetcher = _Prefetcher(dag)
+        arrivals: list[list[int]] = [[] for _ in updates]  # for each update, the tasks that it waits for
+        for number in range(num_iterations):
+            last = prefetcher.fetched(number)
+            for (start, end), seconds, arrived in zip(pairwise(edges), updates, arrivals, strict=True):
+                if number:
+                    last = [dag.add("update", number - 1, COMPUTE, seconds, [*last, *arrived])]
+                last = [dag.add("forward", number, COMPUTE, first_share * sum(layers.forward[start:end]), last)]
+            for kind, share in later_passes:
+                last = [dag.add(kind, number, COMPUTE, share * sum(getattr(layers, kind)), last)]
+            prefetcher.forwards += last
+            backward_done = dag.backward(number, last[0], [bucket.left for bucket in buckets], share=last_share)
+            scattered = [dag.half_exchange(number, bucket.size, [backward_done[bucket.left]]) for bucket in buckets]
+            summed = _exchange_rows(dag, number, workload, [backward_done[layers.num_layers], *scattered[-1:]])
+            arrivals = [summed, *([dag.half_exchange(number, bucket.size, summed)] for bucket in reversed(buckets))]
+        dag.update(num_iterations - 1, arrivals[-1])
+
+    return SimulatedStrategy(EXACT_WAVES, build)
+
+
+def _passes_of(workload: Workload) -> tuple[list[tuple[TaskKind, float]], float]:
+    """Return each pass up to the last forward with its share of the batch, and the share of the backwards after it."""
+    actions = [action for action in workload.schedule.actions if action.kind != "weights"]
+    kinds: list[TaskKind] = ["forward" if action.kind == "forward" else "backward" for action in actions]
+    shares = [sum(workload.shares[index] for index in (action.microbatch, *action.joins)) for action in actions]
+    tail = 1 + max(place for place, kind in enumerate(kinds) if kind == "forward")
+    return list(zip(kinds[:tail], shares, strict=False)), sum(shares[tail:])
 
 
 def fast_waves(workload: Workload, num_waves: int, bucket_bytes: float, *, predicts: bool = False) -> SimulatedStrategy:
@@ -166,11 +208,11 @@ def fast_waves(workload: Workload, num_waves: int, bucket_bytes: float, *, predi
     return SimulatedStrategy(f"Wavelet (K={num_waves})", build, waves=num_waves)
 
 
-def _dense_buckets(workload: Workload, bucket_bytes: float) -> list[SimulatedBucket]:
+def _dense_buckets(workload: Workload, bucket_bytes: float, fewest: int = NUM_BUCKETS) -> list[SimulatedBucket]:
     """Return the engine's buckets, which leave out the embeddings that are sent by rows."""
     layers, by_rows = workload.layers, {embedding.layer for embedding in workload.embeddings}
     dense = replace(layers, bytes=tuple(0 if layer in by_rows else size for layer, size in enumerate(layers.bytes)))
-    return make_buckets(dense, min(bucket_bytes, max(dense.size / NUM_BUCKETS, LEAST_BYTES)))
+    return make_buckets(dense, min(bucket_bytes, max(dense.size / fewest, LEAST_BYTES)))
 
 
 def _exchange_rows(dag: Dag, iteration: int, workload: Workload, after: list[int]) -> list[int]:

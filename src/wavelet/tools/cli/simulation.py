@@ -24,10 +24,12 @@ from wavelet.planning.simulation.divided import epochs_to_pay, rates
 from wavelet.planning.simulation.layers import Layers, layers_of
 from wavelet.planning.simulation.strategies import (
     DEFAULT,
+    EXACT_WAVES,
     MAX_PERIOD,
     SimulatedStrategy,
     default,
     dream,
+    exact_waves,
     fast_waves,
     local,
     naive,
@@ -121,6 +123,8 @@ def _legend(model: SimulatedModel) -> str:
     rules += (
         ", with the default's kernels." if any(map(model.has_fast_waves, model.interlocks)) else ", on whole batches."
     )
+    if model.workloads and model.is_on_cpu:
+        rules = f"The row {EXACT_WAVES} is the default with AllReduce(overlap_forward=True). {rules}"
     if model.workloads:
         return f"The default's schedule: {model.workloads['default'].schedule}. {rules}"
     return (
@@ -201,6 +205,8 @@ def usual_strategies(model: SimulatedModel, bucket_bytes: float, period: int) ->
         for count, interlock in model.interlocks.items()
     ]
     in_place = [default(model.workloads["default"], bucket_bytes)] if model.workloads else []
+    if model.workloads and model.is_on_cpu:
+        in_place.append(exact_waves(model.workloads["default"], bucket_bytes))
     return [naive(), wait_free(bucket_bytes), *in_place, *several, local(period), dream(period)]
 
 
@@ -278,7 +284,7 @@ class SimulatedModel:
         """Return a strategy's layer timings. A profile times only one batch, so it is scaled to the workloads."""
         if not self.workloads:
             return self.layers[strategy.waves]
-        if self.has_fast_waves(strategy.waves):
+        if strategy.name == EXACT_WAVES or self.has_fast_waves(strategy.waves):
             return self.workloads["default"].layers
         timed = self.workloads["default" if strategy.name == DEFAULT or strategy.of_weights else "plain"].layers
         if strategy.name in (DEFAULT, "DDP"):

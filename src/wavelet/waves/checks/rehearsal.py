@@ -12,8 +12,10 @@ from torch import nn
 
 from wavelet._utils._torch.autograd import clear_cached_weights
 from wavelet._utils._torch.draws import noticing_other_threads
+from wavelet._utils._torch.lookups import AwaitsUpdate
 from wavelet._utils._torch.parametrizations import without_setting_to_itself
 from wavelet._utils.attributes import replaced_attributes
+from wavelet._utils.blame import delegate
 from wavelet._utils.phases import Phase, in_phase
 from wavelet._utils.text.warnings import without_recurring_warnings
 from wavelet.devices.device import Device, RandomState
@@ -41,6 +43,9 @@ def rehearsal(
     The restored modules are the model's, the ``others`` and, with ``watches``, any module that was called.
     """
     parameters = list(model.parameters())
+    for parameter in parameters:
+        if isinstance(parameter, AwaitsUpdate):  # the update of the last batch is nothing to undo
+            delegate(parameter.drain_engine)
     loss_state = LossState(loss, model)
     with noticing_other_threads(), reporting_writes(loss_state, model), loss_state:
         modules = ModuleChanges(model, list(others))

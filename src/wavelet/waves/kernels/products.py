@@ -17,6 +17,7 @@ from torch.nn import functional as F
 
 from wavelet._utils._torch import processor
 from wavelet._utils._torch.interception import apply_own, without_modes
+from wavelet._utils._torch.lookups import AwaitsUpdate
 from wavelet._utils._torch.modules import own_parameter
 from wavelet._utils._torch.tensors import is_plain_memory, without_dispatch_modes
 from wavelet.devices.products import native
@@ -123,7 +124,8 @@ def _is_supported(call: LinearCall) -> bool:
 
 def _is_large_matrix(weight: Any) -> bool:
     """Only a parameter will do, since the function holds it until the backward, even in a checkpointed block."""
-    if type(weight) is not nn.Parameter or not _is_float32(weight):
+    is_ordinary = is_plain_memory(weight) if type(weight) is nn.Parameter else isinstance(weight, AwaitsUpdate)
+    if not is_ordinary or weight.dtype != torch.float32:
         return False
     return weight.dim() == 2 and min(weight.shape) >= MIN_FEATURES
 

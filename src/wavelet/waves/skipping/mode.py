@@ -35,6 +35,7 @@ from wavelet._utils._torch.interception import (
     within_reach,
     without_modes,
 )
+from wavelet._utils._torch.lookups import AwaitsUpdate
 from wavelet._utils._torch.replays import REPLAYS, noticing_replays
 from wavelet._utils._torch.tensors import tree_leaves, tree_map_only, without_subclass_overrides
 from wavelet._utils._torch.wrappers import may_return_lazily
@@ -131,6 +132,10 @@ class Rewriting(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
+        for kind in types:
+            if kind not in _KNOWN_TYPES and issubclass(kind, AwaitsUpdate) and func not in METADATA:
+                delegate(kind.drain_engine)  # the weight is an ordinary one from here on, as the handlers need it
+                types = tuple(other for other in types if other is not kind)
         operator_observer.report(func, args, kwargs)
         if self._channels_last is None or func in METADATA:
             return self._dispatch(types, func, args, kwargs)

@@ -202,7 +202,8 @@ class BatchGradient:
         ):
             for feature in reversed(choice.features):
                 features.enter_context(feature.forward(batch, choice.features))
-            loss, weight, outputs = run_loss(self._model, self._options, batch)
+            with self._peers.forward():
+                loss, weight, outputs = run_loss(self._model, self._options, batch)
         return loss, weight, outputs, watcher
 
     def _verified(self, forward: FinishedForward, result: Result) -> Result:

@@ -69,6 +69,10 @@ class Peers:
         """Return a callback for each parameter whose gradient is complete, or None if the backward sends none."""
         return None
 
+    def forward(self) -> AbstractContextManager[Any]:
+        """Surround a call of the loss function."""
+        return nullcontext()
+
     def inspect(self, loss: Tensor) -> None:
         """Look at the loss before the last backward."""
 

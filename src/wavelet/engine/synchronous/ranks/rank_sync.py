@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 from torch.optim import Optimizer
 
 from wavelet._utils._torch.tensors import version_of
+from wavelet._utils.text.warnings import TrainingWarning, warn
 from wavelet.devices.fingerprint import fingerprints
 from wavelet.devices.gradients import Gradients, give_gradients, multiply_, take_gradients
 from wavelet.engine.optimizers import Numbers, changed_entries, read_hyper_parameters
@@ -20,15 +21,23 @@ from wavelet.exchange import Count, Exchange, ExchangeRuntime, Setting, Share
 from wavelet.exchange.sync.rows import embeddings_of
 from wavelet.waves.turns import Turns
 
+if TYPE_CHECKING:
+    from wavelet.engine.synchronous.exact_waves.pending import PendingUpdate
+    from wavelet.exchange.sync.halves import AllReduceInHalves, ScatteredSum
+
 
 class RankSync(ExchangeRuntime):
     """Drives the exchange through each update, and answers its calls as an `ExchangeRuntime`.
 
     Every update belongs to the last wave, as it does in saved states.
+
+    Attributes:
+        pending: What is left of the last update, if updates may overlap the next forward.
     """
 
     num_trajectories = 1
     offers_counts = True
+    pending: PendingUpdate | None = None
 
     def __init__(
         self,
@@ -114,6 +123,10 @@ class RankSync(ExchangeRuntime):
         if self._turns.failure is not None:
             raise self._turns.failure
 
+    def fail(self, error: BaseException) -> None:
+        """Make `check` and all later waits raise this error."""
+        self._turns.fail(error)
+
     def begin(self, count: int, trained: Sequence[bool]) -> Count:
         """Announce an update to which this rank gives ``count`` batches.
 
@@ -178,10 +191,19 @@ class RankSync(ExchangeRuntime):
     def finish(self) -> float:
         """Make ``.grad`` the unscaled sum over the ranks, and return what to divide it by."""
         total, divisor = self._exchange.finish(self._wave, take_gradients(self._parameters), self._share)
+        self._receive(total)
+        return divisor
+
+    def reduce_scatter(self, exchange: AllReduceInHalves) -> tuple[ScatteredSum, float]:
+        """Do the first half of `finish`. The tensors in ``.grad`` are complete only after the all-gather."""
+        scattered, divisor = exchange.reduce_scatter(self._wave, take_gradients(self._parameters), self._share)
+        self._receive(scattered.gradients)
+        return scattered, divisor
+
+    def _receive(self, total: Gradients) -> None:
         give_gradients(self._parameters, total)
         self._sent_indexes = set()
         self._correction = None
-        return divisor
 
     @contextmanager
     def agreed_settings(self) -> Iterator[None]:
@@ -308,6 +330,7 @@ class ExchangePeers(Peers):
         self._batch = batch
         self._has_begun = False
         self._has_reported_forward = False
+        self._has_overlapped_update = False
         self.sends = sends
         self.can_correct = ranks.offers_corrections
 
@@ -319,6 +342,21 @@ class ExchangePeers(Peers):
 
     def on_complete(self) -> Callable[[Tensor], None] | None:
         return self._ranks.on_complete if self.sends else None
+
+    def forward(self) -> AbstractContextManager[Any]:
+        if not self._ranks.pending:
+            return nullcontext()
+        self._has_overlapped_update = True
+        return self._ranks.pending.forward()
+
+    def inspect(self, loss: Tensor) -> None:
+        if self._has_overlapped_update and loss.isnan().any():
+            warn(
+                "the loss is NaN. If it is finite without overlap_forward=True, it passes a weight from a variable of "
+                "its own to TorchScript, torch.func or an extension, which cannot wait for that weight's update. Fetch "
+                "the weight from its module in each call.",
+                TrainingWarning,
+            )
 
     def after_forward(self) -> None:
         if not self._has_reported_forward:  # a batch that is repeated counts once

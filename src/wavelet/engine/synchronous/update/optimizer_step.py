@@ -22,7 +22,7 @@ FUSED = (torch.optim.Adam, torch.optim.AdamW)
 
 Subclasses may compute something else, and SGD's fused kernel fails if only some parameters have momentum yet.
 """
-_CLIP_EPSILON = 1e-6
+CLIP_EPSILON = 1e-6
 """What ``clip_grad_norm_`` adds to the norm before it divides by it."""
 
 
@@ -48,7 +48,7 @@ def clip(optimizer: Optimizer, max_norm: float | None) -> Tensor | None:
     needs_scaling = max_norm != math.inf
     # Multiplying by one is a pass over all gradients. Only on a CPU can the norm be read without waiting.
     if needs_scaling and has_one_mesh and not is_dtensor and norm.is_cpu:
-        is_within_limit = max_norm / (norm + _CLIP_EPSILON) >= 1  # false for NaN, which torch spreads to all gradients
+        is_within_limit = max_norm / (norm + CLIP_EPSILON) >= 1  # false for NaN, which torch spreads to all gradients
         needs_scaling = not is_within_limit
     if needs_scaling:
         for parameters in parameter_lists:

@@ -44,7 +44,7 @@ class StepCalls:
 
     def step(self, batch: Any, num_overlapping: int = 1) -> Step:
         """Run one batch, and update if it is the last. ``num_overlapping`` batches of its update may overlap."""
-        with self._core.call(), self._core.copying(batch):
+        with self._core.call(is_step=True), self._core.copying(batch):
             self._look_for_mistakes_in_loop()
             if self._needs_closure:
                 return self._step_with_closure(batch)
@@ -74,6 +74,8 @@ class StepCalls:
                 self._update()
             finally:
                 take_gradients(self._model.parameters)
+            if self._core.overlapping is not None:
+                self._core.overlapping.pending.finish()
         if self._ranks is not None:
             self._ranks.settle()
 

@@ -72,11 +72,7 @@ class Updater:
             if self._options.after_update is None:  # the callback may have written to any row of the gradient
                 for used in sparse:
                     recycle_gradient(used.table, used.rows)
-        if scale is not None:
-            scale.updated([0], finite=is_finite)
-            scale.publish()
-        if ranks is not None:
-            ranks.updated()
+        self._end_update(is_finite=is_finite)
         return norm
 
     def loss_scale(self) -> float:
@@ -112,6 +108,13 @@ class Updater:
         """Free the zeroed gradient buffers that were kept for the embedding tables' next update."""
         for parameter in self._model.parameters:
             drop_spare_gradient(parameter)
+
+    def _end_update(self, *, is_finite: bool) -> None:
+        if self.scale is not None:
+            self.scale.updated([0], finite=is_finite)
+            self.scale.publish()
+        if self._ranks is not None:
+            self._ranks.updated()
 
     def _used_rows(self) -> list[used_rows.UsedRowsOfTable]:
         """Return the embedding tables of which only the used rows need an update."""

@@ -1,4 +1,4 @@
-"""Intercepts uses of the user's tensors while the waves train, so that each use waits and sees the newest values."""
+"""Intercepts uses of the user's tensors during their update, so that each use waits and sees the newest values."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from wavelet.waves.module_contents import Withheld
 _DATA_ATTRIBUTES = frozenset({"data", "T", "mT", "H", "mH", "real", "imag"})
 """The attributes of a tensor that expose its elements; all others are metadata."""
 _METADATA_METHODS = frozenset(
-    {"requires_grad_", "size", "dim", "numel", "element_size", "is_floating_point", "is_complex"}
+    {"requires_grad_", "size", "dim", "numel", "element_size", "is_floating_point", "is_complex", "is_inference"}
 )
 """Methods that do not touch the elements."""
 
@@ -27,7 +27,7 @@ _DTENSOR_METHODS = ("full_tensor", "redistribute", "to_local")
 
 
 class _Guarded(Withheld):
-    """A mixin for the subclass that replaces a tensor's class while the waves train."""
+    """A mixin for the subclass that replaces a tensor's class while it is guarded."""
 
     @classmethod
     def __torch_function__(
@@ -58,9 +58,11 @@ class Guard:
 
     Args:
         newest: A function that is called when a guarded tensor is used. It must lower the guard or raise.
+        marker: A further base class for the guarded tensors, by which other code can recognize them.
     """
 
-    def __init__(self, newest: Callable[[], None]) -> None:
+    def __init__(self, newest: Callable[[], None], *, marker: type | None = None) -> None:
+        self._mixins = (_Guarded,) if marker is None else (_Guarded, marker)
         self._newest = newest
         self._classes: dict[type, type] = {}
         self._before: dict[int, tuple[Tensor, type, Tensor]] = {}
@@ -73,18 +75,22 @@ class Guard:
     def raise_(self, tensors: Iterable[Tensor]) -> None:
         """Start guarding ``tensors``, in addition to those that are already guarded."""
         for tensor in tensors:
+            if id(tensor) in self._before:  # an optimizer may list a tied weight twice
+                continue
             kind, data = type(tensor), tensor.data
             self._before[id(tensor)] = tensor, kind, data
+            tensor.__class__ = self._classes.get(kind) or self._guarded(kind)  # first, for other threads' sake
             if kind in (Tensor, nn.Parameter) and data.layout == torch.strided:
-                tensor.data = _poison(data.dtype, data.device).expand(data.shape)
-            tensor.__class__ = self._classes.get(kind) or self._guarded(kind)
+                with without_subclass_overrides():
+                    tensor.data = _poison(data.dtype, data.device).expand(data.shape)
 
     def leave(self, tensor: Tensor) -> None:
         """Stop guarding one tensor, and restore its class and data."""
         _, kind, data = self._before.pop(id(tensor))
-        tensor.__class__ = kind
         if kind in (Tensor, nn.Parameter):
-            tensor.data = data
+            with without_subclass_overrides():
+                tensor.data = data
+        tensor.__class__ = kind
 
     def lower(self) -> None:
         """Stop guarding all tensors."""
@@ -94,7 +100,7 @@ class Guard:
     def _guarded(self, kind: type) -> type:
         name, content = kind.__name__, {"drain_engine": staticmethod(self._newest), "__module__": kind.__module__}
         content |= {method: _draining_first(method) for method in _DTENSOR_METHODS if hasattr(kind, method)}
-        self._classes[kind] = type(kind)(name, (_Guarded, kind), content)
+        self._classes[kind] = type(kind)(name, (*self._mixins, kind), content)
         return self._classes[kind]
 
 

@@ -1,0 +1,129 @@
+"""Holds an update whose gradient is still arriving, and makes each part of it when its tensors are first used.
+
+1. Until its part is made, a weight or a tensor of the optimizer's state is behind a `Guard`. Any operator on it waits.
+2. While the user's code runs, so does fetching a weight from its module; see `wavelet._utils._torch.lookups`.
+3. The parts are made in the order in which they arrive. What the next forward has not used is updated at its end.
+
+No decision depends on what has arrived yet, and waiting needs no action from another rank.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import NamedTuple
+
+from torch.autograd.graph import increment_version
+
+from wavelet._utils._torch.lookups import AwaitsUpdate, updating_on_lookup
+from wavelet._utils.interrupts import interrupts_later
+from wavelet._utils.text.warnings import TrainingWarning, warn
+from wavelet.engine.common.fork import quiet_before_fork
+from wavelet.engine.common.guarded import Guard
+from wavelet.engine.synchronous.exact_waves.partial_step import PartialStep
+from wavelet.exchange.transport.transfer import Transfer
+from wavelet.waves.drains import draining
+
+
+class _Part(NamedTuple):
+    """The update of one bucket."""
+
+    transfer: Transfer
+    step: PartialStep
+    guard: Guard
+
+
+class PendingUpdate:
+    """The parts of an engine's last update that have not been made yet. It is true while there are any.
+
+    The guarded tensors keep this object alive, so they get their update even if the engine has been dropped.
+
+    Args:
+        on_failure: Called with the error if a part cannot be made, after which the training must not go on.
+    """
+
+    def __init__(self, on_failure: Callable[[BaseException], None]) -> None:
+        self._on_failure = on_failure
+        self._parts: deque[_Part] = deque()
+        self._guards: list[Guard] = []  # kept from update to update, since each guard defines classes
+        self._lock = threading.RLock()  # any thread may use a weight
+        self._lookups = ExitStack()
+        quiet_before_fork(self)
+
+    def __bool__(self) -> bool:
+        return bool(self._parts)
+
+    def begin(self, transfers: Sequence[Transfer], steps: Sequence[PartialStep]) -> None:
+        """Withhold the tensors of each step, which can run once its transfer has ended."""
+        assert not self._parts
+        for position in range(len(self._guards), len(steps)):
+            self._guards.append(Guard(partial(self._finish_through, position), marker=AwaitsUpdate))
+        with self._lock:
+            for part in map(_Part, transfers, steps, self._guards):
+                increment_version(part.step.written)  # now, so that nothing takes the step for a write of the loss
+                part.guard.raise_(part.step.written)
+                self._parts.append(part)
+
+    def finish(self) -> None:
+        """Make all remaining parts."""
+        self._finish_while(self.__bool__)
+
+    wait_until_idle = finish  # a forked process would wait for a transfer that only its parent receives
+
+    def watch_lookups(self) -> None:
+        """Apply rule 2 until `ignore_lookups`, or until the update is finished."""
+        with self._lock:
+            if self._parts:
+                self._lookups.enter_context(updating_on_lookup())
+
+    def ignore_lookups(self) -> None:
+        """Let the engine list the parameters without waiting for them."""
+        with self._lock:
+            self._lookups.close()
+
+    @contextmanager
+    def forward(self) -> Iterator[None]:
+        """Surround a call of the loss function."""
+        self.watch_lookups()
+        yield
+        self.finish()
+
+    def _finish_through(self, position: int) -> None:
+        self._finish_while(lambda: self._guards[position].is_raised)
+
+    def _finish_while(self, is_needed: Callable[[], bool]) -> None:
+        with self._lock:
+            if not is_needed():
+                return
+            with draining():
+                try:
+                    while is_needed():
+                        self._make_next_part()
+                except Exception as error:
+                    self._give_up(error)
+                    raise
+                finally:
+                    if not self._parts:
+                        self._lookups.close()
+
+    def _make_next_part(self) -> None:
+        part = self._parts[0]
+        part.transfer.wait()
+        with interrupts_later():
+            part.step.run()
+            part.guard.lower()
+            self._parts.popleft()
+
+    def _give_up(self, error: Exception) -> None:
+        """Hand back the remaining tensors as they were before the update, so that the model can still be saved."""
+        while self._parts:
+            self._parts.pop().guard.lower()
+        self._on_failure(error)
+        warn(
+            f"the last update could not be finished ({type(error).__name__}), so some layers keep the weights and the "
+            "optimizer state of the update before it. To continue exactly, resume from a checkpoint.",
+            TrainingWarning,
+        )

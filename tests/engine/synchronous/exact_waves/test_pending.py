@@ -1,0 +1,284 @@
+"""What happens to an update that is still pending: its timing, its memory, saving, ending, and failures."""
+
+import gc
+import math
+import os
+import signal
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+
+import wavelet
+from tests.emulated_cuda import install
+from tests.emulated_cuda.worker import skip_without_emulation
+from tests.exchange import ranks
+from tests.support.logs import Log
+from tests.support.models import assert_same
+from tests.support.torch_versions import fully_shard
+from wavelet._utils._torch.patches import PATCHES
+from wavelet.devices.products import native
+from wavelet.engine.synchronous.exact_waves.partial_step import PartialStep
+from wavelet.exchange import AllReduce
+from wavelet.exchange.sync.halves import ScatteredSum
+from wavelet.exchange.transport.transfer import Transfer
+from wavelet.waves.kernels import products
+
+from .scenarios import SCENARIOS, Usual, is_withheld, overlapping
+
+pytestmark = pytest.mark.distributed
+
+
+def train(scenario, engine, steps):
+    for step in steps:
+        engine.step(scenario.batch(step))
+
+
+def weights_after(rank, num_steps, **options):
+    scenario = Usual(rank)
+    with scenario.engine(**options) as engine:
+        train(scenario, engine, range(num_steps))
+    return scenario.weights
+
+
+def watch_the_first_layer(rank, size, name):
+    scenario, seen = SCENARIOS[name](rank), Log()
+    first = scenario.model[0] if name == "Images" else scenario.model.layers[0]
+    last = scenario.weights[-2 if name == "Images" else -4]
+    first.register_forward_hook(lambda *_: seen.append(is_withheld(last)))
+    with scenario.engine() as engine:
+        train(scenario, engine, range(6))
+        num_earlier = len(seen)
+        train(scenario, engine, [6])
+        scenario.verify([engine.schedule])
+    assert list(seen)[num_earlier], name
+    assert not PATCHES["lookups"].is_installed
+
+
+def test_the_first_layer_runs_before_the_last_is_updated():
+    names = "Skipping", "WithoutOptimizations", "Accumulating", "Microbatches", "Images", "UsedRows"
+    ranks.run_all(watch_the_first_layer, 2, [(name,) for name in names])
+
+
+def ask_for_fast_products(rank, size):
+    scenario = Usual(rank)
+    products.MIN_FEATURES, native.is_faster_than_torch = 16, lambda: True
+    with scenario.engine(fast_products=False) as engine:
+        train(scenario, engine, range(2))
+        assert products.FastProducts.suits(list(scenario.model.modules()))
+        assert is_withheld(scenario.weights[4])
+
+
+def test_a_kernel_suits_weights_whose_update_is_pending():
+    ranks.run(ask_for_fast_products, 2)
+
+
+def resume(rank, size, folder):
+    first = Usual(rank)
+    with first.engine() as engine, wavelet.Checkpoints(folder) as checkpoints:
+        train(first, engine, range(3))
+        assert is_withheld(first.weights[0])
+        checkpoints.save(3, engine=engine)
+    wanted = weights_after(rank, 6)
+    for exchange, tolerance in ((overlapping(), 0), (None, 1e-5)):
+        resumed = Usual(rank)
+        with resumed.engine(exchange=exchange) as engine, wavelet.Checkpoints(folder) as checkpoints:
+            train(resumed, engine, range(7, 9))  # its pending update must not reach the loaded weights
+            checkpoints.load(engine=engine)
+            train(resumed, engine, range(3, 6))
+        torch.testing.assert_close(resumed.weights, wanted, rtol=0, atol=tolerance)
+
+
+@pytest.mark.parametrize("size", [2, 3])
+def test_a_checkpoint_continues_bit_for_bit_and_loads_without_the_option(size, tmp_path):
+    ranks.run(resume, size, tmp_path)
+
+
+def uneven(rank, size):
+    for accumulate in (1, 2):
+        found = weights_after(rank, 7 - 2 * rank, accumulate=accumulate)
+        wanted = weights_after(rank, 7 - 2 * rank, accumulate=accumulate, exchange=None)
+        torch.testing.assert_close(found, wanted, rtol=0, atol=1e-5)
+    return found
+
+
+def test_ranks_that_run_out_of_data_join_the_remaining_updates():
+    first, *others = ranks.run(uneven, 3)
+    for weights in others:
+        assert_same(weights, first)
+
+
+def mix_calls(rank, size):
+    def mixed(**options):
+        scenario = Usual(rank)
+        with scenario.engine(accumulate=3, **options) as engine:
+            engine.step_many([scenario.batch(step) for step in range(9)])
+            engine.backward(scenario.batch(9))
+        return scenario.weights, [weight.grad for weight in scenario.weights]
+
+    torch.testing.assert_close(mixed(), mixed(exchange=None), rtol=0, atol=1e-5)
+
+
+def test_the_other_calls_of_the_engine_see_the_update():
+    ranks.run(mix_calls, 2)
+
+
+def leave_open(rank, size):
+    wanted, scenario = weights_after(rank, 3), Usual(rank)
+    train(scenario, scenario.engine(), range(3))
+    gc.collect()
+    assert is_withheld(scenario.weights[0])
+    if rank == 0:  # the other rank ends without another look at its weights
+        assert_same(scenario.weights, wanted)
+
+
+def test_an_engine_that_is_never_closed_loses_no_update():
+    ranks.run(leave_open, 2)
+
+
+def interrupt(rank, size, owner, method, in_step):
+    wanted, scenario, original = weights_after(rank, 3), Usual(rank), getattr(owner, method)
+    countdown = iter(range(3, -1000, -1))
+
+    def interrupted(self):
+        original(self)
+        if next(countdown) == 0:
+            signal.raise_signal(signal.SIGINT)
+
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    engine = scenario.engine()
+    train(scenario, engine, range(3))
+    engine.runtime.exchange.forget()  # or the other rank's Ctrl-C might arrive first, as an ExchangeError
+    dist.barrier()
+    with mock.patch.object(owner, method, interrupted), pytest.raises(KeyboardInterrupt):
+        train(scenario, engine, [3]) if in_step else scenario.model.state_dict()
+    assert_same(scenario.weights, wanted)
+    dist.barrier()
+
+
+def test_ctrl_c_leaves_the_whole_update_applied_once():
+    places = (PartialStep, "run"), (Transfer, "wait")
+    ranks.run_all(interrupt, 2, [(*place, in_step) for place in places for in_step in (False, True)])
+
+
+def die_before_the_all_gather(rank, size, folder):
+    scenario = Usual(rank)
+    engine = scenario.engine()
+    train(scenario, engine, range(3))
+    if rank == 1:
+        ScatteredSum.gather = lambda _: (dist.barrier(), os.kill(os.getpid(), signal.SIGKILL))
+    train(scenario, engine, [3])
+    dist.barrier(async_op=True)
+    with pytest.warns(wavelet.TrainingWarning, match="could not be finished"):
+        with pytest.raises(wavelet.ExchangeError, match="rank 1"):
+            scenario.model.state_dict()
+    assert all(weight.isfinite().all() for weight in scenario.weights)
+    with pytest.raises(wavelet.ExchangeError, match="rank 1"):
+        train(scenario, engine, [4])
+    (folder / "ended").touch()
+    os._exit(1)
+
+
+def die_between_steps(rank, size, folder):
+    scenario = Usual(rank)
+    with pytest.raises(wavelet.ExchangeError, match="rank 1"), scenario.engine() as engine:
+        for step in range(9):
+            train(scenario, engine, [step])
+            if (rank, step) == (1, 3):
+                os.kill(os.getpid(), signal.SIGKILL)
+    assert not any(map(is_withheld, scenario.weights))
+    (folder / "ended").touch()
+    os._exit(1)
+
+
+@pytest.mark.parametrize("die", [die_before_the_all_gather, die_between_steps])
+def test_a_killed_rank_ends_the_job(die, tmp_path):
+    with ranks.started(die, 2, tmp_path) as (_, processes):
+        printed = processes[0].communicate()[0].decode()
+    assert (tmp_path / "ended").exists(), printed
+
+
+def read_past_the_guard(rank, size):
+    scenario = Usual(rank)
+    scenario.loss = lambda model, batch: torch.vmap(torch.square)(scenario.weights[4]).sum() + scenario.weights[5].sum()
+    with scenario.engine(waves=1) as engine:
+        train(scenario, engine, range(2))
+        with pytest.warns(wavelet.TrainingWarning, match="Fetch the weight from its module"):
+            step = engine.step(scenario.batch(2))
+    assert math.isnan(step.loss)
+
+
+def test_a_read_that_nothing_can_see_gives_nan_and_a_warning():
+    ranks.run(read_past_the_guard, 2)
+
+
+def diverge(rank, size):
+    scenario = Usual(rank)
+    scenario.loss = lambda model, factor: scenario.weights[4].sum() + factor * scenario.weights[5][0]
+    with scenario.engine(waves=1) as engine:
+        for factor in (1.0, 1.0, math.nan if rank else 1.0):
+            step = engine.step(factor)
+    assert math.isnan(step.grad_norm)
+    assert scenario.weights[4].isnan().all()
+
+
+def test_clipping_spreads_a_nan_as_torch_does():
+    ranks.run(diverge, 2)
+
+
+def fall_back(rank, size, cause):
+    def trained(*, overlaps):
+        scenario = Usual(rank)
+        options = {"exchange": AllReduce(overlap_forward=overlaps, compress="bf16" if cause == "compressed" else None)}
+        if cause == "asynchronous":
+            options["update"] = "neighbour"
+        elif cause == "on the CPU":
+            scenario.model.to("cuda")
+        elif cause == "FSDP2":
+            fully_shard(scenario.model)
+            options = options if overlaps else {"exchange": None}
+        scenario.optimizer = torch.optim.SGD(scenario.model.parameters(), 0.1)
+        with scenario.engine(scheduler=None, **options) as engine:
+            train(scenario, engine, range(3))
+        assert not overlaps or cause == "asynchronous" or cause in engine.schedule.explain().splitlines()[-1]
+        return [weight.full_tensor() if cause == "FSDP2" else weight.cpu() for weight in scenario.model.parameters()]
+
+    if cause == "on the CPU":
+        install()
+    with pytest.warns(wavelet.OptionWarning, match=cause):
+        assert_same(trained(overlaps=True), trained(overlaps=False))
+
+
+@pytest.mark.parametrize("cause", ["compressed", "asynchronous", "FSDP2", "on the CPU"])
+def test_an_engine_that_cannot_overlap_says_so_and_has_the_bits_of_one_without_the_option(cause):
+    if cause == "on the CPU":
+        skip_without_emulation()
+    ranks.run(fall_back, 2, cause)
+
+
+def test_one_rank_has_nothing_to_overlap(group_of_one):
+    model = nn.Linear(2, 2)
+    optimizer = torch.optim.SGD(model.parameters())
+    with wavelet.Wavelet(model, optimizer, lambda model, x: model(x).sum(), exchange=overlapping()) as engine:
+        engine.step(torch.ones(2, 2))
+    assert "there is no other rank" in engine.schedule.explain()
+    with pytest.raises(ValueError, match="use True or False"):
+        AllReduce(overlap_forward="no")
+
+
+def command_that_overlaps(*arguments):
+    from wavelet.engine.synchronous.exact_waves.pending import PendingUpdate
+
+    forward = PendingUpdate.forward
+    PendingUpdate.forward = lambda self: print("a forward overlaps", flush=True) or forward(self)
+    ranks.command_line(*arguments)
+
+
+def test_the_command_line_overlaps_and_resumes_without_the_option(tmp_path):
+    usual = "train", "mlp-small-ops", "--save", tmp_path / "run"
+    exchange = "--exchange", "AllReduce(overlap_forward=True)"
+    printed = ranks.command(*usual, "--steps", 8, *exchange, function=command_that_overlaps)
+    assert printed.count("a forward overlaps") >= 8, printed
+    ranks.command(*usual, "--steps", 10, "--resume", "auto")
