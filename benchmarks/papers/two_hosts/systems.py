@@ -111,7 +111,7 @@ class System:
         }
 
 
-def compress_to_bf16(group, bucket):  # DDP would compare annotations with classes, and here they are strings
+def compress_to_bf16(group, bucket):  # noqa: ANN001, ANN201 (DDP rejects annotations that are strings)
     """Call torch's own hook. DDP refuses that by its name unless NCCL is present, although gloo sums bfloat16 too."""
     return bf16_compress_hook(group, bucket)
 

@@ -200,6 +200,7 @@ class Options:
     Args:
         memory_limit: The memory budget or plan that the user has asked for, or None.
         chosen: Whether Wavelet chooses the number of waves, so that the ranks must agree on it.
+        overlap_forward: Whether the user has asked for ``AllReduce(overlap_forward=True)``, even if in vain.
     """
 
     update: str
