@@ -56,8 +56,15 @@ def test_the_whole_runs(monkeypatch):
     script = importlib.import_module("speed.whole_runs.run")
     rows = script.table_of(script.RESULTS)
     assert len(rows) == len(script.MODELS) + 1
-    for _, _, plain, ours, speed, _ in rows:
-        assert " ".join(f"| {plain} | {ours} | {speed.split()[0]}× |".split()) in README.replace("*", "")
+    titles = {
+        "`sft`": "TRL: SmolLM2-135M with LoRA",
+        "`classifier`": "Trainer: a MiniLM classifier",
+        "`embeddings`": "sentence-transformers: MiniLM",
+        "`resnet`": "Lightning: ResNet-18",
+    }
+    for name, _, plain, ours, speed, _ in rows:
+        row = f"| {titles.get(name, name)} | {plain} | {ours} | {speed.split()[0]}× |"
+        assert " ".join(row.split()) in README.replace("*", "")
 
 
 def test_the_steps_after_which_the_jobs_are_ahead(chart):

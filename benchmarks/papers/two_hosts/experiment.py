@@ -86,6 +86,8 @@ class Experiment:
         turns = {name: system.turn for name, system in {"ddp": System(self._ddp.step), **engines}.items()}
         if "ddp-bf16" in names:
             turns["ddp-bf16"] = System(Ddp(self._training, self.result["bucket_mb"], compresses=True).step).turn
+        if "default" in names and self._training.has_padding:
+            turns["ddp-trimmed"] = System(self._ddp.step_trimmed).turn
         if "default-2" in names:
             turns["ddp-2"] = System(self._ddp.step_accumulating).turn
         if "computing" in names:

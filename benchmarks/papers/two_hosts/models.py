@@ -42,6 +42,7 @@ class Training(NamedTuple):
     make_optimizer: Callable[..., torch.optim.Optimizer]
     loss: Callable[[nn.Module, Any], Any]
     batches: list[Any]
+    has_padding: bool = False
 
     def build(self, *, channels_last: bool = False) -> tuple[nn.Module, torch.optim.Optimizer]:
         """Return a new model and its fused optimizer."""
@@ -57,7 +58,8 @@ def training_of(name: str, folder: str | None, num_batches: int) -> Training:
         job = load(name, batch_size=NUM_TEXTS, fine_tuning=FineTuning(folder))
         batches = list(itertools.islice(LoaderPosition(job.loader), num_batches))
         adamw = partial(torch.optim.AdamW, lr=job.optimizer.defaults["lr"])
-        return Training(f"MiniLM, {NUM_TEXTS} texts", partial(copy.deepcopy, job.model), adamw, job.loss, batches)
+        make_model = partial(copy.deepcopy, job.model)
+        return Training(f"MiniLM, {NUM_TEXTS} texts", make_model, adamw, job.loss, batches, has_padding=True)
     model = RANDOM[name]
     size = model.on_cpu
     samples = f"texts of {size.width} tokens" if model.is_text else f"images of {size.width} pixels"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -22,6 +23,8 @@ NUM_FILLING = NUM_WAVES + 1
 """The last of these batches is the first that waits for an exchange, as each one of a long run does."""
 BUCKETS_MB = (5.0, 25.0)
 """A size that starts sending early, and torch's default."""
+NUM_TRIMMED = 4
+"""The microbatches of a DDP loop that trims its padding. More of them would be too small for fast products."""
 MAX_TRIES = 4
 """Of a turn. Checks come at growing distances, so they do not fall into so many turns in a row."""
 BYTES_FOR_COPIES = 8.2e9
@@ -141,6 +144,18 @@ class Ddp:
         """Train without an exchange. The ranks' weights then differ, which changes no time."""
         with self._model.no_sync():
             self.step(batch)
+
+    def step_trimmed(self, batch: Any) -> None:
+        """Sort the texts by length and accumulate trimmed microbatches. The last and longest hides the all-reduce."""
+        lengths = batch["attention_mask"].sum(1)
+        groups = lengths.argsort().chunk(NUM_TRIMMED)
+        for rows in groups:
+            width = int(lengths[rows].max())
+            part = {name: field[rows, :width] if field.ndim > 1 else field[rows] for name, field in batch.items()}
+            with nullcontext() if rows is groups[-1] else self._model.no_sync():
+                (self._loss(self._model, part) * (len(rows) / len(lengths))).backward()
+        self._optimizer.step()
+        self._optimizer.zero_grad()
 
     def step_accumulating(self, batch: Any) -> None:
         """Exchange and update at every second batch."""

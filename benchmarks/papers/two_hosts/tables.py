@@ -60,6 +60,7 @@ def _shares(case: Case, link: str) -> dict[str, str]:
         "neighbour's step / the longer": spread(speedups(longer, over=seconds_of(case, link, "neighbour"))),
         "the bound: DDP's step / the longer": spread(speedups(longer, over=seconds_of(case, link, "ddp"))),
         "exact waves × default": spread(speed_of(case, link, "exact", over="default")),
+        "DDP, trimmed by hand × DDP": spread(speed_of(case, link, "ddp-trimmed")),
         "with a hook × without": spread(speed_of(case, link, "hook", over="neighbour")),
     }
 

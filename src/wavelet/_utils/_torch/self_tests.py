@@ -22,6 +22,7 @@ from wavelet._utils._torch.autograd import has_hooks, is_recomputed
 from wavelet._utils._torch.collectives import noticing_collectives
 from wavelet._utils._torch.compiler import noticing_compiled_calls
 from wavelet._utils._torch.interception import intercepting, is_out_of_reach, saved_tensor_hooks, without_modes
+from wavelet._utils._torch.lookups import AwaitsUpdate, updating_on_lookup
 from wavelet._utils._torch.modules import watching_modules
 from wavelet._utils._torch.recomputation import guarding_recomputation
 from wavelet._utils._torch.references import held_by_python
@@ -237,6 +238,19 @@ def _sees_recomputation_begin() -> bool:
     return len(calls) == 2
 
 
+def _sees_lookups() -> bool:
+    calls: list[None] = []
+
+    class Awaiting(AwaitsUpdate, nn.Parameter):
+        drain_engine = staticmethod(lambda: calls.append(None))
+
+    module = nn.Module()
+    module.weight = Awaiting(_three())
+    with updating_on_lookup():
+        fetched = module.weight, *module.parameters()
+    return len(calls) == len(fetched)
+
+
 MICROBATCHES = (
     Interface("notice uses of the random state", _sees_the_random_state),
     Interface("notice which modules are called", _sees_module_calls),
@@ -255,5 +269,6 @@ CHANNELS_LAST = (
     Interface("see which activations a forward keeps", _sees_held_tensors),
 )
 SECOND_WAVE = (Interface("see whether a backward recomputes activations", _sees_saved_tensor_hooks),)
+EXACT_WAVES = (Interface("notice that a weight is fetched from its module", _sees_lookups),)
 ASYNCHRONOUS_WAVES = (Interface("notice when a recomputation begins", _sees_recomputation_begin),)
 """The interfaces that each feature needs."""

@@ -219,7 +219,8 @@ class SkipVerdict(StoredRecord):
         """Return plain values.
 
         The stored format has the norm and the loss of a comparison, which are zero before the first, and an empty list
-        for no workload. The kernels' ``"retries"`` hide the check's entry of that name, which so needs another key.
+        for no workload. ``"inconclusive"`` counts the checks that could not decide. Other verdicts store that count as
+        ``"retries"``, but here that key belongs to the kernels.
         """
         return {
             **super().state_dict(),

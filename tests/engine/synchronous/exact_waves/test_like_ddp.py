@@ -23,13 +23,15 @@ def assert_all_same(ranks):
         assert_same(weights, ranks[0])
 
 
-@pytest.mark.parametrize("name", SCENARIOS)
-def test_two_ranks(name):
-    assert_all_same(run(compare, 2, name))
+def test_the_main_hazards():
+    names = "ChangingOrder", "ReadsWithoutAskingTheClass", "FirstRankMaps", "KeepsView", "UnknownOptimizer", "StepHook"
+    for ranks in run_all(compare, 2, [(name,) for name in names]):
+        assert_all_same(ranks)
 
 
-def test_three_ranks():
-    for ranks in run_all(compare, 3, [(name,) for name in SCENARIOS]):
+@pytest.mark.parametrize("size", [2, 3])
+def test_every_scenario(size):
+    for ranks in run_all(compare, size, [(name,) for name in SCENARIOS]):
         assert_all_same(ranks)
 
 

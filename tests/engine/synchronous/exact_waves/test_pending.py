@@ -19,6 +19,7 @@ from tests.support.logs import Log
 from tests.support.models import assert_same
 from tests.support.torch_versions import fully_shard
 from wavelet._utils._torch.patches import PATCHES
+from wavelet.devices import allocator
 from wavelet.devices.products import native
 from wavelet.engine.synchronous.exact_waves.partial_step import PartialStep
 from wavelet.exchange import AllReduce
@@ -73,6 +74,44 @@ def ask_for_fast_products(rank, size):
 
 def test_a_kernel_suits_weights_whose_update_is_pending():
     ranks.run(ask_for_fast_products, 2)
+
+
+def measure_peaks(rank, size):
+    def peak(exchange):
+        model = nn.Sequential(*(nn.Linear(256, 256) for _ in range(16)))
+        optimizer = torch.optim.AdamW(model.parameters())
+        with wavelet.Wavelet(model, optimizer, lambda model, x: model(x).sum(), exchange=exchange, waves=1) as engine:
+            for step in range(6):
+                if step == 3:
+                    gc.collect()
+                    allocator.reset_peak()
+                engine.step(torch.ones(256, 256))
+            assert is_withheld(optimizer.param_groups[0]["params"][0]) == (exchange is not None)
+        return allocator.pool_stats().peak, sum(weight.nbytes for weight in model.parameters())
+
+    allocator.install_pool()
+    (usual, gradient_bytes), (overlapped, _) = peak(None), peak(AllReduce(overlap_forward=True))
+    assert 4 * gradient_bytes < usual  # the weights, the gradient and two moments are counted
+    assert overlapped <= usual + 1.01 * gradient_bytes  # the pool rounds sizes up
+
+
+@pytest.mark.parametrize("size", [2, 3])
+def test_it_holds_at_most_one_gradient_more_than_the_default(size):
+    ranks.run(measure_peaks, size)
+
+
+def bypass_the_lookups(rank, size):
+    original = nn.Module.named_parameters
+    nn.Module.parameters = lambda module, recurse=True: (weight for _, weight in original(module, recurse=recurse))
+    scenario = Usual(rank)
+    with scenario.engine() as engine:
+        train(scenario, engine, range(3))
+        assert not any(map(is_withheld, scenario.weights))
+    assert "does not let Wavelet notice that a weight is fetched" in engine.schedule.explain()
+
+
+def test_no_update_is_left_pending_on_a_torch_that_bypasses_the_patch():
+    ranks.run(bypass_the_lookups, 2)
 
 
 def resume(rank, size, folder):
@@ -280,5 +319,5 @@ def test_the_command_line_overlaps_and_resumes_without_the_option(tmp_path):
     usual = "train", "mlp-small-ops", "--save", tmp_path / "run"
     exchange = "--exchange", "AllReduce(overlap_forward=True)"
     printed = ranks.command(*usual, "--steps", 8, *exchange, function=command_that_overlaps)
-    assert printed.count("a forward overlaps") >= 8, printed
+    assert printed.count("a forward overlaps") == 6, printed  # the first update creates the optimizer's state
     ranks.command(*usual, "--steps", 10, "--resume", "auto")

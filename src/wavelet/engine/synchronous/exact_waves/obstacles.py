@@ -8,6 +8,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from wavelet._utils._torch import self_tests
 from wavelet._utils._torch.optimizers import has_observed_step
 from wavelet._utils._torch.tensors import is_only_user_of_storage, is_plain_memory
 from wavelet.engine.common.forward_overlap import turned_off
@@ -23,6 +24,8 @@ SEPARABLE = frozenset(getattr(torch.optim, name) for name in _NAMES if hasattr(t
 
 def obstacle_to_deferring(model: Model, optimizer: Optimizer, options: Options) -> Optimization | None:
     """Return why the update with the gradients in ``.grad`` cannot wait, or None. Each rank decides for itself."""
+    if broken := self_tests.obstacle(self_tests.EXACT_WAVES):
+        return turned_off(broken)
     if options.after_update is not None:
         return turned_off("after_update needs all new weights at once")
     if model.wrappers:

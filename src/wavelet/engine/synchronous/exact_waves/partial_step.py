@@ -32,17 +32,15 @@ class PartialStep:
 
     def add(self, optimizer: Optimizer, settings: dict[str, object], weights: Sequence[nn.Parameter]) -> None:
         """Include some weights of one parameter group, with their current gradients."""
-        private = object.__new__(type(optimizer))
-        vars(private).update(vars(optimizer), state=defaultdict(dict))
-        stand_ins = []
-        for weight in weights:
-            stand_in = weight.data
+        states: dict[Tensor, dict[str, Tensor]] = defaultdict(dict)
+        stand_ins = [weight.data for weight in weights]
+        for weight, stand_in in zip(weights, stand_ins, strict=True):
             stand_in.grad = weight.grad
-            stand_ins.append(stand_in)
             state = optimizer.state.get(weight, {})
-            private.state[stand_in] = {name: tensor.data for name, tensor in state.items()}
+            states[stand_in] = {name: tensor.data for name, tensor in state.items()}
             self.written += weight, *state.values()
-        private.param_groups = [{**settings, "params": stand_ins}]
+        private = object.__new__(type(optimizer))
+        vars(private).update(vars(optimizer), state=states, param_groups=[{**settings, "params": stand_ins}])
         self._optimizers.append(private)
 
     def run(self) -> None:

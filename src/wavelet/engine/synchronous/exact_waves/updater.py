@@ -17,7 +17,6 @@ from wavelet.engine.common.forward_overlap import OVERLAPPING, turned_off
 from wavelet.engine.common.options import Options
 from wavelet.engine.synchronous.exact_waves.obstacles import obstacle_to_deferring
 from wavelet.engine.synchronous.exact_waves.partial_step import partial_steps
-from wavelet.engine.synchronous.exact_waves.pending import PendingUpdate
 from wavelet.engine.synchronous.model import Model
 from wavelet.engine.synchronous.ranks.rank_sync import RankSync
 from wavelet.engine.synchronous.update import optimizer_step
@@ -51,7 +50,7 @@ class OverlappingUpdater(Updater):
         assert isinstance(exchange, AllReduceInHalves)
         assert ranks is not None
         super().__init__(model, optimizer, options, exchange, ranks)
-        self.pending = ranks.pending = PendingUpdate(ranks.fail)
+        self.pending = ranks.allow_pending_updates()
         self.status = _NO_UPDATE
         self._has_left_update = False  # whether the last step has returned before its update
         self._was_used_early = False

@@ -123,9 +123,12 @@ class RankSync(ExchangeRuntime):
         if self._turns.failure is not None:
             raise self._turns.failure
 
-    def fail(self, error: BaseException) -> None:
-        """Make `check` and all later waits raise this error."""
-        self._turns.fail(error)
+    def allow_pending_updates(self) -> PendingUpdate:
+        """Create and return ``pending``. If an update cannot be finished, `check` and all later waits raise."""
+        from wavelet.engine.synchronous.exact_waves.pending import PendingUpdate
+
+        self.pending = PendingUpdate(self._turns.fail)
+        return self.pending
 
     def begin(self, count: int, trained: Sequence[bool]) -> Count:
         """Announce an update to which this rank gives ``count`` batches.
