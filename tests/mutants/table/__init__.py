@@ -6,6 +6,7 @@ from . import (
     convolutional,
     engine,
     evaluation,
+    exact_waves,
     inside,
     kept_values,
     layout,
@@ -53,4 +54,5 @@ MUTANTS = [
     *saved_work.MUTANTS,
     *user_state.MUTANTS,
     *evaluation.MUTANTS,
+    *exact_waves.MUTANTS,
 ]

@@ -87,10 +87,14 @@ class Skipping(Usual):
 
 
 class WithoutOptimizations(Usual):
-    max_norm = None
+    """The base of what happens between steps, for which the checks of the fast path would only cost time."""
 
     def options(self):
         return {"waves": 1}
+
+
+class Unclipped(WithoutOptimizations):
+    max_norm = None
 
 
 class Accumulating(Skipping):
@@ -114,9 +118,9 @@ class Audited(Skipping):
         assert schedules[-1].audit.batch > 1
 
 
-class ComparedWeights(Usual):
+class ComparedWeights(WithoutOptimizations):
     def options(self):
-        return {"exchange": overlapping(check_every=2)}
+        return {**super().options(), "exchange": overlapping(check_every=2)}
 
 
 class Checkpointed(Skipping):
@@ -129,7 +133,7 @@ class Reentrant(Usual):
         return Text(reentrant=True)
 
 
-class TensorLearningRate(Usual):
+class TensorLearningRate(WithoutOptimizations):
     def make_optimizer(self):
         groups = [{"params": self.weights[::2]}, {"params": self.weights[1::2], "lr": torch.tensor(0.01)}]
         return torch.optim.AdamW(groups, 0.02, eps=1e-3)
@@ -198,11 +202,15 @@ class HeadInVariable(Usual):
     verify = Skipping.verify
 
 
-class ReadsWithoutAskingTheClass(Usual):
+class ReadsWithoutAskingTheClass(WithoutOptimizations):
     def loss(self, model, batch):
         first = torch.vmap(torch.sum)(model.layers[0].out.weight)
         second = torch.vmap(torch.sum)(next(model.layers[1].out.parameters()))
         return (first * second).mean() + classify(model, batch)
+
+
+class ReadsWithoutAskingTheClassWhileSkipping(ReadsWithoutAskingTheClass):
+    options = Usual.options
 
 
 class Corrected(Usual):
@@ -246,7 +254,7 @@ class Overflows(Usual):
         return classify(model, batch) + batch["factor"][0] * model.layers[0].out.bias[0]
 
 
-class Averaged(Usual):
+class Averaged(WithoutOptimizations):
     cause = "code between two steps"
 
     def between(self, step):
@@ -256,7 +264,7 @@ class Averaged(Usual):
         return copy.deepcopy(self.average.state_dict())
 
 
-class FirstRankReads(Usual):
+class FirstRankReads(WithoutOptimizations):
     """The other ranks wait in a barrier meanwhile, and do nothing for the update."""
 
     def between(self, step):
@@ -325,7 +333,7 @@ class EditsBetweenSteps(Usual):
         self.optimizer.zero_grad()
 
 
-class KeepsView(Usual):
+class KeepsView(WithoutOptimizations):
     """Only rank 0 must finish its updates within the call."""
 
     cause = "shares the memory of 'layers.1.out.weight'"
@@ -336,7 +344,7 @@ class KeepsView(Usual):
         return self.row.tolist() if hasattr(self, "row") else None
 
 
-class KeepsViewOfState(Usual):
+class KeepsViewOfState(WithoutOptimizations):
     cause = "shares the memory of the optimizer's state for 'words.weight'"
 
     def between(self, step):
@@ -351,14 +359,14 @@ class Normalized(torch.optim.SGD):
         super().step()
 
 
-class UnknownOptimizer(Usual):
+class UnknownOptimizer(WithoutOptimizations):
     cause = "Normalized is not known"
 
     def make_optimizer(self):
         return Normalized(self.weights, 0.3)
 
 
-class StepHook(Usual):
+class StepHook(WithoutOptimizations):
     cause = "a hook or a wrapper"
 
     def between(self, step):
@@ -366,11 +374,11 @@ class StepHook(Usual):
             self.optimizer.register_step_post_hook(lambda *_: self.weights[0].data.mul_(0.9))
 
 
-class AfterUpdate(Usual):
+class AfterUpdate(WithoutOptimizations):
     cause = "after_update"
 
     def options(self):
-        return {"after_update": lambda model: model.words.weight.data.mul_(0.9)}
+        return {**super().options(), "after_update": lambda model: model.words.weight.data.mul_(0.9)}
 
 
 class Scripted(Images):

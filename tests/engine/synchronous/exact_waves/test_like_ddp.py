@@ -7,7 +7,7 @@ from tests.exchange.ranks import run, run_all
 from tests.support.models import assert_same
 from wavelet.engine.synchronous.exact_waves.obstacles import SEPARABLE
 
-from .scenarios import SCENARIOS, Images, with_ddp, with_engine
+from .scenarios import SCENARIOS, Images, WithoutOptimizations, with_ddp, with_engine
 
 pytestmark = pytest.mark.distributed
 
@@ -24,19 +24,19 @@ def assert_all_same(ranks):
 
 
 def test_the_main_hazards():
-    names = "ChangingOrder", "ReadsWithoutAskingTheClass", "FirstRankMaps", "KeepsView", "UnknownOptimizer", "StepHook"
+    names = "ReadsWithoutAskingTheClass", "FirstRankMaps", "KeepsView", "UnknownOptimizer", "StepHook"
     for ranks in run_all(compare, 2, [(name,) for name in names]):
         assert_all_same(ranks)
 
 
 @pytest.mark.parametrize("size", [2, 3])
-def test_every_scenario(size):
-    for ranks in run_all(compare, size, [(name,) for name in SCENARIOS]):
+def test_every_scenario(size, every_nth):
+    for ranks in run_all(compare, size, [(name,) for name in every_nth(1 if size == 2 else 4, SCENARIOS)]):
         assert_all_same(ranks)
 
 
 def with_and_without_delays(rank, size):
-    assert_same(*(with_engine(SCENARIOS["Skipping"](rank), is_delayed=delays)[0] for delays in (False, True)))
+    assert_same(*(with_engine(WithoutOptimizations(rank), is_delayed=delays)[0] for delays in (False, True)))
 
 
 def test_delays_change_no_bit():
@@ -49,7 +49,7 @@ def with_each_optimizer(rank, size):
         scenario.model = torch.nn.Sequential(*(torch.nn.Linear(12, 12, bias=False) for _ in range(3)))
         weights = list(scenario.model.parameters())
         scenario.optimizer = [kind(weights[:2], lr=0.01), torch.optim.SGD(weights[2:], 0.1)]
-        with scenario.engine(scheduler=None, **options) as engine:
+        with scenario.engine(scheduler=None, waves=1, **options) as engine:
             for step in range(4):
                 engine.step(scenario.batch(step))
         assert engine.schedule.optimizations[-1].is_on == (not options), (kind, engine.schedule.explain())

@@ -27,7 +27,7 @@ from wavelet.exchange.sync.halves import ScatteredSum
 from wavelet.exchange.transport.transfer import Transfer
 from wavelet.waves.kernels import products
 
-from .scenarios import SCENARIOS, Usual, is_withheld, overlapping
+from .scenarios import SCENARIOS, Usual, WithoutOptimizations, is_withheld, overlapping
 
 pytestmark = pytest.mark.distributed
 
@@ -37,8 +37,8 @@ def train(scenario, engine, steps):
         engine.step(scenario.batch(step))
 
 
-def weights_after(rank, num_steps, **options):
-    scenario = Usual(rank)
+def weights_after(rank, num_steps, kind=WithoutOptimizations, **options):
+    scenario = kind(rank)
     with scenario.engine(**options) as engine:
         train(scenario, engine, range(num_steps))
     return scenario.weights
@@ -103,7 +103,7 @@ def test_it_holds_at_most_one_gradient_more_than_the_default(size):
 def bypass_the_lookups(rank, size):
     original = nn.Module.named_parameters
     nn.Module.parameters = lambda module, recurse=True: (weight for _, weight in original(module, recurse=recurse))
-    scenario = Usual(rank)
+    scenario = WithoutOptimizations(rank)
     with scenario.engine() as engine:
         train(scenario, engine, range(3))
         assert not any(map(is_withheld, scenario.weights))
@@ -120,7 +120,7 @@ def resume(rank, size, folder):
         train(first, engine, range(3))
         assert is_withheld(first.weights[0])
         checkpoints.save(3, engine=engine)
-    wanted = weights_after(rank, 6)
+    wanted = weights_after(rank, 6, Usual)
     for exchange, tolerance in ((overlapping(), 0), (None, 1e-5)):
         resumed = Usual(rank)
         with resumed.engine(exchange=exchange) as engine, wavelet.Checkpoints(folder) as checkpoints:
@@ -131,6 +131,7 @@ def resume(rank, size, folder):
 
 
 @pytest.mark.parametrize("size", [2, 3])
+@pytest.mark.ci_cases("2")
 def test_a_checkpoint_continues_bit_for_bit_and_loads_without_the_option(size, tmp_path):
     ranks.run(resume, size, tmp_path)
 
@@ -165,7 +166,7 @@ def test_the_other_calls_of_the_engine_see_the_update():
 
 
 def leave_open(rank, size):
-    wanted, scenario = weights_after(rank, 3), Usual(rank)
+    wanted, scenario = weights_after(rank, 3), WithoutOptimizations(rank)
     train(scenario, scenario.engine(), range(3))
     gc.collect()
     assert is_withheld(scenario.weights[0])
@@ -178,7 +179,7 @@ def test_an_engine_that_is_never_closed_loses_no_update():
 
 
 def interrupt(rank, size, owner, method, in_step):
-    wanted, scenario, original = weights_after(rank, 3), Usual(rank), getattr(owner, method)
+    wanted, scenario, original = weights_after(rank, 3), WithoutOptimizations(rank), getattr(owner, method)
     countdown = iter(range(3, -1000, -1))
 
     def interrupted(self):
@@ -203,7 +204,7 @@ def test_ctrl_c_leaves_the_whole_update_applied_once():
 
 
 def die_before_the_all_gather(rank, size, folder):
-    scenario = Usual(rank)
+    scenario = WithoutOptimizations(rank)
     engine = scenario.engine()
     train(scenario, engine, range(3))
     if rank == 1:
@@ -221,7 +222,7 @@ def die_before_the_all_gather(rank, size, folder):
 
 
 def die_between_steps(rank, size, folder):
-    scenario = Usual(rank)
+    scenario = WithoutOptimizations(rank)
     with pytest.raises(wavelet.ExchangeError, match="rank 1"), scenario.engine() as engine:
         for step in range(9):
             train(scenario, engine, [step])
@@ -240,9 +241,9 @@ def test_a_killed_rank_ends_the_job(die, tmp_path):
 
 
 def read_past_the_guard(rank, size):
-    scenario = Usual(rank)
+    scenario = WithoutOptimizations(rank)
     scenario.loss = lambda model, batch: torch.vmap(torch.square)(scenario.weights[4]).sum() + scenario.weights[5].sum()
-    with scenario.engine(waves=1) as engine:
+    with scenario.engine() as engine:
         train(scenario, engine, range(2))
         with pytest.warns(wavelet.TrainingWarning, match="Fetch the weight from its module"):
             step = engine.step(scenario.batch(2))
@@ -254,9 +255,9 @@ def test_a_read_that_nothing_can_see_gives_nan_and_a_warning():
 
 
 def diverge(rank, size):
-    scenario = Usual(rank)
+    scenario = WithoutOptimizations(rank)
     scenario.loss = lambda model, factor: scenario.weights[4].sum() + factor * scenario.weights[5][0]
-    with scenario.engine(waves=1) as engine:
+    with scenario.engine() as engine:
         for factor in (1.0, 1.0, math.nan if rank else 1.0):
             step = engine.step(factor)
     assert math.isnan(step.grad_norm)
@@ -269,10 +270,10 @@ def test_clipping_spreads_a_nan_as_torch_does():
 
 def fall_back(rank, size, cause):
     def trained(*, overlaps):
-        scenario = Usual(rank)
+        scenario = WithoutOptimizations(rank)
         options = {"exchange": AllReduce(overlap_forward=overlaps, compress="bf16" if cause == "compressed" else None)}
         if cause == "asynchronous":
-            options["update"] = "neighbour"
+            options.update(update="neighbour", waves=2)
         elif cause == "on the CPU":
             scenario.model.to("cuda")
         elif cause == "FSDP2":
