@@ -108,7 +108,8 @@ def test_a_job_and_its_profile(wavelet, described, tiny, tmp_path):
     assert {row["waves"] for row in document["model"]["layers"]} == {1, 2}
     assert document["model"]["layers"][0]["bytes"] == profile["bytes"]["gradients"]
     assert document["over_ranks"] is document["over_bandwidths"] is None
-    assert [each["strategy"] for each in document["outcomes"][1:4]] == ["DDP", "Wavelet default", "Wavelet (K=1)"]
+    strategies = [each["strategy"] for each in document["outcomes"][1:5]]
+    assert strategies == ["DDP", "Wavelet default", "overlap_forward", "Wavelet (K=1)"]
     stored = json.loads((tmp_path / "p.json").read_text())
     assert document["workloads"] == stored["workloads"]
     stored["workloads"]["default"]["shares"] = []

@@ -127,7 +127,7 @@ def _is_large_matrix(weight: Any) -> bool:
     is_ordinary = is_plain_memory(weight) if type(weight) is nn.Parameter else isinstance(weight, AwaitsUpdate)
     if not is_ordinary or weight.dtype != torch.float32:
         return False
-    return weight.dim() == 2 and min(weight.shape) >= MIN_FEATURES
+    return bool(weight.dim() == 2 and min(weight.shape) >= MIN_FEATURES)
 
 
 def _is_float32(tensor: Tensor) -> bool:
