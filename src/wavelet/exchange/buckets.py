@@ -15,8 +15,9 @@ from wavelet._utils._torch import foreach
 
 NUM_BUCKETS = 8
 """The number of buckets to aim for. With only one, nothing could be sent before the backward ends."""
-NUM_BUCKETS_IN_HALVES = 32
-"""The same for an all-reduce in two halves. Nothing hides the last bucket of its first half, which should be small."""
+NUM_BUCKETS_IN_HALVES = 16
+"""The same for an all-reduce in two halves. Nothing hides the last bucket of its first half, which should be small.
+But each bucket costs a few milliseconds for its messages and its optimizer step."""
 BUCKET_BYTES = 25 * 2**20
 """The size at which a bucket of gradients or weights is closed."""
 LEAST_BYTES = 2**18

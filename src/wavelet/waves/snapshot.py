@@ -18,7 +18,7 @@ from __future__ import annotations
 import sys
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import cached_property
 from typing import Any, NamedTuple
 
@@ -27,6 +27,7 @@ import torch
 from torch import Tensor, nn
 
 from wavelet._utils._torch.interception import without_modes
+from wavelet._utils._torch.lookups import AwaitsUpdate
 from wavelet._utils._torch.modules import hook_tables
 from wavelet._utils._torch.tensors import noticing_resizes, storage_id, version_of
 from wavelet._utils.attributes import replaced_attributes
@@ -100,6 +101,7 @@ class Snapshot:
         self._copied: list[_CapturedTensor] = []
         self._uncopied: list[_CapturedTensor] = []
         self._withheld: dict[str, bool] = {}  # the ``requires_grad`` of each withheld tensor, by its name
+        self._may_get_new_buffers = False  # from the replicas of an asynchronous engine
         if not tensors:
             return
         for name, buffer in contents.buffers:
@@ -113,8 +115,8 @@ class Snapshot:
 
     @contextmanager
     def keeping_drain(self) -> Iterator[None]:
-        """Surround the drain of an asynchronous engine, and then capture the tensors that it has released."""
-        with self._contents.accepting_new_buffers():
+        """Surround an engine's drain or pending update, and then capture the tensors that it has released."""
+        with self._contents.accepting_new_buffers() if self._may_get_new_buffers else nullcontext():
             yield
         for tensors, is_buffer in ((self._contents.buffers, True), (self._contents.parameters, False)):
             for name, tensor in tensors:
@@ -235,6 +237,7 @@ class Snapshot:
         requires_grad = self._withheld.pop(name, tensor.requires_grad)
         if isinstance(tensor, Withheld):
             self._withheld[name] = requires_grad
+            self._may_get_new_buffers |= not isinstance(tensor, AwaitsUpdate)
             return
         if tensor.layout != torch.strided or tensor.is_nested:
             return

@@ -55,7 +55,8 @@ def _obstacle_in(
     for tensor in (weight, *state.values()):
         if not (isinstance(tensor, Tensor) and is_plain_memory(tensor)):
             return turned_off(f"{_describe(tensor, weight, model)} is not an ordinary dense tensor")
-        if not is_only_user_of_storage(tensor) or tensor.is_shared():  # no guard would see a read through the other
+        # No guard would see a read through the other user of the memory.
+        if not is_only_user_of_storage(tensor) or tensor.untyped_storage().is_shared():
             return turned_off(
                 f"another tensor, an array or a process shares the memory of {_describe(tensor, weight, model)}",
                 "Keep a clone in place of a view or a state_dict().",
