@@ -303,6 +303,8 @@ class Wavelet:
             ValueError: The update rule is asynchronous, or ``scale`` is a list of another length than ``batches``.
         """
         batches = validation.listed_batches(batches)
+        if isinstance(scale, Tensor) and scale.numel() > 1:
+            scale = scale.unbind()
         scales = list(scale) if isinstance(scale, Sequence) else [scale] * len(batches)
         if len(scales) != len(batches):
             raise ValueError(f"there are {len(batches)} batches, but {len(scales)} factors in scale: give one each.")

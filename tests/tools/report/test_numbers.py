@@ -10,6 +10,7 @@ from wavelet._utils.text.tables import count, mebibytes, ratio, significant
     [
         (None, "–"),
         (0.0, "0.0000"),
+        (0.00001, "1.000e-05"),
         (0.012345, "0.0123"),
         (1.23456, "1.235"),
         (98.476, "98.48"),

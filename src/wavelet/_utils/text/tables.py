@@ -15,12 +15,12 @@ if TYPE_CHECKING:
 
 
 def significant(value: float | None, digits: int = 4) -> str:
-    """`value` with `digits` significant digits and no exponent below a million; a dash for None."""
+    """Format `value` with `digits` digits, or None as a dash. Only very large and very small values get an exponent."""
     if value is None:
         return "–"
     if not math.isfinite(value):
         return str(value)
-    if abs(value) >= 1e6:
+    if abs(value) >= 1e6 or 0 < abs(value) < 10**-digits:
         return f"{value:.{digits - 1}e}"
     before_point = len(str(int(abs(value)))) if abs(value) >= 1 else 0
     return f"{value:.{max(digits - before_point, 0)}f}"

@@ -186,3 +186,10 @@ def test_mistakes_in_the_call():
         with pytest.raises(ValueError, match="4 batches, but 2 factors"):
             engine.backward_many(UPDATES[0], scale=[1, 2])
     assert_same_buffers(model, before)
+
+
+def test_a_vector_has_a_factor_for_each_batch():
+    model = nn.Linear(1, 1)
+    with wavelet.Wavelet(model, None, lambda model, x: model(x).sum()) as engine:
+        engine.backward_many([torch.ones(1, 1), torch.full((1, 1), 10.0)], scale=torch.tensor([2.0, 3.0]))
+    assert model.weight.grad.item() == 32
