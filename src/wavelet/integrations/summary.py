@@ -26,7 +26,7 @@ _MAX_REASONS = 2
 _RANK_VARIABLES = ("RANK", "LOCAL_RANK", "NODE_RANK")
 """The environment variables in which torchrun and Lightning give the rank. At exit the process group may be gone."""
 _NO_TRAINER = (
-    "Wavelet: no Trainer of transformers or Lightning trained in this process, so the launcher changed nothing.",
+    "Wavelet: no Trainer of transformers or Lightning has finished a batch in this process, so none was optimized.",
     "  A training loop of your own needs a few edits, which the guide shows: docs/guide.md in Wavelet's repository.",
 )
 
@@ -55,8 +55,11 @@ class _Tally:
             used = ", ".join(f"{name} in {count:,}" for name, count in self._optimizations.most_common())
             counted = f"Wavelet: optimized {self._num_optimized:,} of {num_batches:,} {activity} batches"
             yield f"{counted}: {used}." if used else f"{counted}."
-        for reason, count in self._reasons.most_common(_MAX_REASONS):
+        reasons = self._reasons.most_common()
+        for reason, count in reasons[:_MAX_REASONS]:
             yield f"  {count:,} ran plainly: {self._wordings[reason]}."
+        if num_others := sum(count for _, count in reasons[_MAX_REASONS:]):
+            yield f"  {num_others:,} ran plainly for other reasons."
         for obstacle in self.obstacles[:_MAX_REASONS]:
             yield f"Wavelet: {activity} ran as the script has it, since Wavelet cannot run with {obstacle}."
 

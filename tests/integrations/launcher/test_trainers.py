@@ -165,6 +165,14 @@ def test_the_summary_counts_each_activity_apart(summary):
     ]
 
 
+def test_the_summary_accounts_for_every_batch(summary):
+    with wavelet.patch():
+        for reason in "aaabbcd":
+            ScheduleLog().note(wavelet.Schedule("serial", reason=reason))
+    wanted = ["  3 ran plainly: a.", "  2 ran plainly: b.", "  2 ran plainly for other reasons."]
+    assert summary().splitlines()[1:] == wanted
+
+
 class PrintsOnOneRank(Trainer):
     def compute_loss(self, model, inputs, **options):
         if self.args.process_index == 0 and self.state.global_step == 1:
