@@ -34,8 +34,11 @@ _SLOW_NETWORKS = "benchmarks/multi_rank/slow_networks/run.py DATA --cases"
 _PAPER = "-m wavelet bench --paper"
 _TWO_HOSTS = "benchmarks/papers/two_hosts/run.py DATA"
 _FEWER_ROUNDS = f"{_TWO_HOSTS} --rounds 3 --unlimited-rounds 2"
-_MAIN_SYSTEMS = "neighbour computing default exact default-2 exact-2 ddp-bf16 predicted"
+_MAIN_SYSTEMS = "neighbour computing default default-2 predicted"
 _ALL_SYSTEMS = f"{_MAIN_SYSTEMS} no-kernels hook"
+_EXACT_WAVES = (
+    f"{_TWO_HOSTS} --json benchmarks/papers/two_hosts/exact.json --systems default exact default-2 exact-2 ddp-bf16"
+)
 _RELATED = "benchmarks/papers/related/run.py DATA --cases"
 SECTIONS = {
     "text-classifiers": f"{_TEXT} minilm multilingual distilbert distilbert-unpadded",
@@ -101,11 +104,12 @@ SECTIONS = {
         f"two_hosts-{model}": f"{_TWO_HOSTS} --unlimited-rounds 3 --systems {_ALL_SYSTEMS} --models {model}"
         for model in ("resnet-50", "minilm")
     },
-    "two_hosts-vgg-16": f"{_FEWER_ROUNDS} --models vgg-16",
+    "two_hosts-vgg-16": f"{_FEWER_ROUNDS} --systems {_MAIN_SYSTEMS} no-kernels --models vgg-16",
     **{
         f"two_hosts-{model}": f"{_FEWER_ROUNDS} --systems {_MAIN_SYSTEMS} --models {model}"
         for model in ("resnet-101", "vgg-19-bn", "bert")
     },
+    "two_hosts-exact-resnet-50": f"{_EXACT_WAVES} neighbour computing --models resnet-50",
     "two_hosts-simulated": "benchmarks/papers/two_hosts/simulate.py",
     "valley-margins": "benchmarks/papers/valley/run.py",
     "valley-readings": "benchmarks/papers/valley/readings.py DATA",

@@ -15,7 +15,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 
-STORED = Path(__file__).resolve().parents[2] / "benchmarks" / "papers" / "two_hosts" / "results.json"
+STORED = Path(__file__).resolve().parents[2] / "benchmarks" / "papers" / "two_hosts" / "exact.json"
 PNG = Path(__file__).with_suffix(".png")
 ROWS = "computing", "sending", "updating"
 TOCK = "#56b99c"
@@ -25,6 +25,8 @@ PANELS = {
     "exact": ("Exact waves, overlap_forward=True", (palette.WAVELET, TOCK)),
     "neighbour": ('The paper\'s rule, update="neighbour"', (palette.WAVELET, TOCK)),
 }
+MIN_GAP = 0.015
+"""The seconds of one pixel. A shorter gap between two messages would only be drawn as a stripe."""
 Span = tuple[float, float]
 
 
@@ -34,7 +36,7 @@ def on_the_link(exchanges: list[list[Span]]) -> list[list[Span]]:
     for collectives in exchanges:
         spans: list[Span] = []
         for queued, arrived in sorted(collectives):
-            start = spans.pop()[0] if spans and queued <= busy_until else max(queued, busy_until)
+            start = spans.pop()[0] if spans and queued <= busy_until + MIN_GAP else max(queued, busy_until)
             busy_until = max(busy_until, arrived)
             spans.append((start, busy_until))
         result.append(spans)

@@ -74,3 +74,15 @@ def test_only_a_simulated_host_has_an_adjustable_link(monkeypatch):
     monkeypatch.setattr(link, "ip", lambda *arguments: "\n")
     with pytest.raises(RuntimeError, match="not on a simulated host"):
         link.AdjustableLink()
+
+
+def test_the_manual_has_the_stored_speeds_of_exact_waves():
+    page = (ROOT / "docs" / "paper.md").read_text(encoding="utf-8").partition("\n## Exact waves")[2]
+    columns = "ddp-bf16", "default", "exact", "ddp-2", "default-2", "exact-2", "neighbour"
+    cases = harness.read_cases(ROOT / "benchmarks" / "papers" / "two_hosts" / "exact.json")
+    assert cases
+    for case in cases.values():
+        for name in tables.LINKS:
+            speeds = " | ".join(tables.spread(tables.speed_of(case, name, system)) for system in columns)
+            start = f"| {case['title'].partition(',')[0]}, "
+            assert any(line.startswith(start) and line.endswith(f"{speeds} |") for line in page.splitlines())
