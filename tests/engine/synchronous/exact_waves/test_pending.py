@@ -4,6 +4,7 @@ import gc
 import math
 import os
 import signal
+import warnings
 from unittest import mock
 
 import pytest
@@ -112,6 +113,21 @@ def bypass_the_lookups(rank, size):
 
 def test_no_update_is_left_pending_on_a_torch_that_bypasses_the_patch():
     ranks.run(bypass_the_lookups, 2)
+
+
+def schedule_by_hand(rank, size):
+    scenario = WithoutOptimizations(rank)
+    scenario.optimizer = torch.optim.SGD(scenario.weights, 0.1)  # without state, even the first update can wait
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(scenario.optimizer, 0.7)
+    with scenario.engine(scheduler=None) as engine, warnings.catch_warnings():
+        warnings.filterwarnings("error", "Detected call of")
+        train(scenario, engine, [0])
+        scheduler.step()
+        assert is_withheld(scenario.weights[0])
+
+
+def test_a_scheduler_takes_a_pending_update_for_a_step():
+    ranks.run(schedule_by_hand, 2)
 
 
 def resume(rank, size, folder):
@@ -309,10 +325,10 @@ def test_one_rank_has_nothing_to_overlap(group_of_one):
 
 
 def command_that_overlaps(*arguments):
-    from wavelet.engine.synchronous.exact_waves.pending import PendingUpdate
+    from wavelet.engine.synchronous.exact_waves.pending import DeferredUpdate
 
-    forward = PendingUpdate.forward
-    PendingUpdate.forward = lambda self: print("a forward overlaps", flush=True) or forward(self)
+    forward = DeferredUpdate.forward
+    DeferredUpdate.forward = lambda self: print("a forward overlaps", flush=True) or forward(self)
     ranks.command_line(*arguments)
 
 

@@ -36,7 +36,7 @@ class _Part(NamedTuple):
     guard: Guard
 
 
-class PendingUpdate:
+class DeferredUpdate:
     """The parts of an engine's last update that have not been made yet. It is true while there are any.
 
     The guarded tensors keep this object alive, so they get their update even if the engine has been dropped.

@@ -22,7 +22,7 @@ from wavelet.exchange.sync.rows import embeddings_of
 from wavelet.waves.turns import Turns
 
 if TYPE_CHECKING:
-    from wavelet.engine.synchronous.exact_waves.pending import PendingUpdate
+    from wavelet.engine.synchronous.exact_waves.pending import DeferredUpdate
     from wavelet.exchange.sync.halves import AllReduceInHalves, ScatteredSum
 
 
@@ -37,7 +37,7 @@ class RankSync(ExchangeRuntime):
 
     num_trajectories = 1
     offers_counts = True
-    pending: PendingUpdate | None = None
+    pending: DeferredUpdate | None = None
 
     def __init__(
         self,
@@ -123,11 +123,11 @@ class RankSync(ExchangeRuntime):
         if self._turns.failure is not None:
             raise self._turns.failure
 
-    def allow_pending_updates(self) -> PendingUpdate:
+    def allow_pending_updates(self) -> DeferredUpdate:
         """Create and return ``pending``. If an update cannot be finished, `check` and all later waits raise."""
-        from wavelet.engine.synchronous.exact_waves.pending import PendingUpdate
+        from wavelet.engine.synchronous.exact_waves.pending import DeferredUpdate
 
-        self.pending = PendingUpdate(self._turns.fail)
+        self.pending = DeferredUpdate(self._turns.fail)
         return self.pending
 
     def begin(self, count: int, trained: Sequence[bool]) -> Count:
