@@ -12,27 +12,26 @@ from .scenarios import SCENARIOS, Images, WithoutOptimizations, with_ddp, with_e
 pytestmark = pytest.mark.distributed
 
 
-def compare(rank, size, name):
-    found = with_engine(SCENARIOS[name](rank), is_delayed=True)
-    torch.testing.assert_close(found, with_ddp(SCENARIOS[name](rank)), rtol=1e-4, atol=1e-5)
-    return found[0]
+def train_both(rank, size, name):
+    return with_engine(SCENARIOS[name](rank), is_delayed=True), with_ddp(SCENARIOS[name](rank))
 
 
-def assert_all_same(ranks):
-    for weights in ranks[1:]:
-        assert_same(weights, ranks[0])
+def assert_like_ddp(size, names):
+    """The ranks do not compare, since one that failed alone would leave the others waiting in the next scenario."""
+    for name, ranks in zip(names, run_all(train_both, size, [(name,) for name in names]), strict=True):
+        (first_weights, _), _ = ranks[0]
+        for found, wanted in ranks:
+            torch.testing.assert_close({name: found}, {name: wanted}, rtol=1e-4, atol=1e-5)
+            assert_same(found[0], first_weights)
 
 
 def test_the_main_hazards():
-    names = "ReadsWithoutAskingTheClass", "FirstRankMaps", "KeepsView", "UnknownOptimizer", "StepHook"
-    for ranks in run_all(compare, 2, [(name,) for name in names]):
-        assert_all_same(ranks)
+    assert_like_ddp(2, ["ReadsWithoutAskingTheClass", "FirstRankMaps", "KeepsView", "UnknownOptimizer", "StepHook"])
 
 
 @pytest.mark.parametrize("size", [2, 3])
 def test_every_scenario(size, every_nth):
-    for ranks in run_all(compare, size, [(name,) for name in every_nth(1 if size == 2 else 4, SCENARIOS)]):
-        assert_all_same(ranks)
+    assert_like_ddp(size, every_nth(1 if size == 2 else 4, SCENARIOS))
 
 
 def with_and_without_delays(rank, size):
