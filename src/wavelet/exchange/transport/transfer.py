@@ -24,7 +24,7 @@ class Transfer:
     """
 
     def __init__(self, channel: Channel, tag: int, sent: Mapping[int, Tensor], received: Mapping[int, Tensor]) -> None:
-        self._channel = channel
+        self._channel: Channel | None = channel
         self._works: list[dist.Work] = []
         self._failure: RuntimeError | None = None
         group = channel.ranks.group
@@ -49,4 +49,6 @@ class Transfer:
             except RuntimeError as error:
                 self._failure = error
         if self._failure is not None:
+            assert self._channel is not None
             raise self._channel.explained(self._failure) from self._failure
+        self._channel = None  # it leads to the model, which a finished transfer must not keep alive

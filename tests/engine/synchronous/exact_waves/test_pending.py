@@ -4,6 +4,7 @@ import gc
 import math
 import os
 import signal
+import time
 import warnings
 from unittest import mock
 
@@ -25,6 +26,7 @@ from wavelet.devices.products import native
 from wavelet.engine.synchronous.exact_waves.partial_step import PartialStep
 from wavelet.exchange import AllReduce
 from wavelet.exchange.sync.halves import ScatteredSum
+from wavelet.exchange.sync.ordered import OrderedAllReduce
 from wavelet.exchange.transport.transfer import Transfer
 from wavelet.waves.kernels import products
 
@@ -77,7 +79,16 @@ def test_a_kernel_suits_weights_whose_update_is_pending():
     ranks.run(ask_for_fast_products, 2)
 
 
-def measure_peaks(rank, size):
+def measure_peaks(rank, size, sends_early):
+    """A rank that is far ahead packs its buckets only after its backward, so both cases are forced for both engines."""
+    may_send = OrderedAllReduce._may_send
+
+    def forced(*arguments):
+        while sends_early and not may_send(*arguments):
+            time.sleep(0.001)
+        return sends_early
+
+    @mock.patch.object(OrderedAllReduce, "_may_send", forced)
     def peak(exchange):
         model = nn.Sequential(*(nn.Linear(256, 256) for _ in range(16)))
         optimizer = torch.optim.AdamW(model.parameters())
@@ -92,13 +103,15 @@ def measure_peaks(rank, size):
 
     allocator.install_pool()
     (usual, gradient_bytes), (overlapped, _) = peak(None), peak(AllReduce(overlap_forward=True))
-    assert 4 * gradient_bytes < usual  # the weights, the gradient and two moments are counted
-    assert overlapped <= usual + 1.01 * gradient_bytes  # the pool rounds sizes up
+    return usual / gradient_bytes, overlapped / gradient_bytes
 
 
 @pytest.mark.parametrize("size", [2, 3])
 def test_it_holds_at_most_one_gradient_more_than_the_default(size):
-    ranks.run(measure_peaks, size)
+    for peaks in ranks.run_all(measure_peaks, size, [(True,), (False,)]):
+        for usual, overlapped in peaks:
+            assert 4 < usual < 6  # the weights, two moments, the gradient and its buckets, but no earlier engine
+            assert overlapped <= usual + 1
 
 
 def bypass_the_lookups(rank, size):
