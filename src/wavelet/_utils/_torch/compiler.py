@@ -66,6 +66,15 @@ def is_tracing() -> bool:
     return torch._guards.TracingContext.try_get() is not None
 
 
+@contextmanager
+def as_if_not_compiling() -> Iterator[None]:
+    """Make ``torch.compiler.is_compiling`` false for real work that the compiler sets off while it is tracing."""
+    with ExitStack() as stack:
+        if torch.compiler.is_compiling():
+            wrap_attribute(stack, torch.compiler, "_is_compiling_flag", lambda _: False)
+        yield
+
+
 def num_compiled_graphs() -> int:
     """Return how many graphs the compiler has captured in this process."""
     from torch._dynamo.utils import counters

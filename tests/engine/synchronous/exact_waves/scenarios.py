@@ -305,6 +305,21 @@ class FirstRankCompiles(FirstRankReads):
         return torch.compile(self.model.layers[1].out, backend="eager")(torch.ones(16))
 
 
+class FirstRankCompilesAFunction(FirstRankReads):
+    @torch.no_grad()
+    def read(self):
+        return torch.compile(lambda weight: weight.square().sum(), backend="eager")(self.weights[8])
+
+
+class FirstRankCompilesOnce(WithoutOptimizations):
+    """The graph is made while no update is pending, and is called while one is."""
+
+    def between(self, step):
+        if step == 0:
+            self.compiled = torch.compile(self.model.layers[0].out, backend="eager")
+        return self.compiled(torch.ones(16)).detach() if self.rank == 0 and step <= ODD_STEP else None
+
+
 class ThreadsRead(FirstRankReads):
     def read(self):
         with ThreadPoolExecutor(4) as pool:

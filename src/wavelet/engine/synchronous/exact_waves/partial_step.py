@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from wavelet._utils._torch.compiler import as_if_not_compiling
 from wavelet._utils._torch.interception import outside_transforms
 from wavelet.engine.optimizers import members
 
@@ -51,6 +52,7 @@ class PartialStep:
         try:
             with (
                 outside_transforms(),
+                as_if_not_compiling(),  # optimizers have other formulas for the compiler
                 torch.inference_mode(False),
                 torch.no_grad(),
                 torch.autocast("cpu", enabled=False),

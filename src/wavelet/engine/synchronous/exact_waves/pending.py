@@ -16,6 +16,7 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import NamedTuple
 
+import torch
 from torch.autograd.graph import increment_version
 
 from wavelet._utils._torch.lookups import AwaitsUpdate, updating_on_lookup
@@ -94,6 +95,7 @@ class DeferredUpdate:
     def _finish_through(self, position: int) -> None:
         self._finish_while(lambda: self._guards[position].is_raised)
 
+    @torch.compiler.disable  # the first use of a weight may be in a compiled function, on one rank alone
     def _finish_while(self, is_needed: Callable[[], bool]) -> None:
         with self._lock:
             if not is_needed():
