@@ -95,7 +95,8 @@ class DeferredUpdate:
     def _finish_through(self, position: int) -> None:
         self._finish_while(lambda: self._guards[position].is_raised)
 
-    @torch.compiler.disable  # the first use of a weight may be in a compiled function, on one rank alone
+    # The first use of a weight may be in a compiled function, on one rank alone.
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _finish_while(self, is_needed: Callable[[], bool]) -> None:
         with self._lock:
             if not is_needed():
