@@ -24,7 +24,7 @@ from wavelet.engine.optimizers import Optimizers, together
 from wavelet.engine.synchronous.model import is_covered_by_ddp
 from wavelet.engine.synchronous.runtime import SynchronousRuntime
 from wavelet.exchange import Alone, Choice, check_exchange
-from wavelet.exchange.factory import choice_with_overlap
+from wavelet.exchange.factory import asks_only_for_overlap, choice_with_overlap
 from wavelet.exchange.tensor_parallel import is_tensor_parallel
 from wavelet.exchange.transport.fsdp import is_sharded
 from wavelet.waves.batch.rows import SplitFunction
@@ -179,7 +179,6 @@ class Wavelet:
             update = plan.update
 
         overlapping = choice_with_overlap(exchange)
-        asks_only_for_overlap = str(overlapping) == "AllReduce(overlap_forward=True)"
 
         def make_runtime(rule: str, accumulate: int, waves: int | Literal["auto"]) -> Runtime:
             settings = validation.check(
@@ -202,7 +201,7 @@ class Wavelet:
                     from wavelet.engine.asynchronous.validation import check_sharded_replicas
 
                     check_sharded_replicas(model, waves)
-                validation.check_sharded(None if asks_only_for_overlap else exchange, unsupported)
+                validation.check_sharded(None if asks_only_for_overlap(overlapping) else exchange, unsupported)
             elif is_tensor_parallel(model):
                 is_bounded = budget is not None or plan is not None
                 validation.check_tensor_parallel(rule, exchange, grad_scaler, is_bounded=is_bounded)

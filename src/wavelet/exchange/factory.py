@@ -88,6 +88,13 @@ def choice_with_overlap(choice: object) -> Choice | None:
     return choice if isinstance(choice, Choice) and getattr(choice, "overlap_forward", False) else None
 
 
+def asks_only_for_overlap(choice: Choice | None) -> bool:
+    """Return whether a choice is ``AllReduce(overlap_forward=True)`` with the defaults of all other arguments."""
+    from wavelet.exchange.algorithms.all_reduce import AllReduce
+
+    return type(choice) is AllReduce and vars(choice) == vars(AllReduce(overlap_forward=True))
+
+
 def _trains_alone(model: nn.Module) -> bool:
     """Return whether a rank that was given no exchange needs none."""
     if not (dist.is_available() and dist.is_initialized()):

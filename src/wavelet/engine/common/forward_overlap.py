@@ -20,6 +20,8 @@ def turned_off(cause: str, remedy: str = "") -> Optimization:
 
 def lasting_obstacle(options: Options, model: nn.Module, optimizer: Optimizer) -> Optimization | None:
     """Return why an engine that was asked for the overlap uses the ordinary all-reduce, or None if it does not."""
+    if not options.overlap_forward:
+        return None
     if options.update != "synchronous":
         return turned_off("an asynchronous rule already overlaps its exchange with the next batch")
     if is_sharded(model):

@@ -88,7 +88,7 @@ class EngineCore:
                 corrects=self._may_need_corrections,
             )
         self._forgotten = weakref.finalize(self, self.exchange.forget)
-        self._overlap_obstacle = lasting_obstacle(options, model, optimizer) if options.overlap_forward else None
+        self._overlap_obstacle = lasting_obstacle(options, model, optimizer)
         self.overlapping: OverlappingUpdater | None = None  # the updater, if updates may overlap the next forward
         if options.overlap_forward and self._overlap_obstacle is None:
             from wavelet.engine.synchronous.exact_waves import updater

@@ -368,6 +368,33 @@ class KeepsViewOfState(WithoutOptimizations):
         return self.row.clone()
 
 
+class SharedMemory(WithoutOptimizations):
+    cause = "a process shares the memory of 'words.weight'"
+
+    def make_model(self):
+        return Text().share_memory()
+
+
+class Marked(nn.Parameter):
+    pass
+
+
+class WeightOfSubclass(WithoutOptimizations):
+    cause = "'layers.1.out.weight' is not an ordinary dense tensor"
+
+    def make_model(self):
+        model = Text()
+        model.layers[1].out.weight = Marked(model.layers[1].out.weight.detach().clone())
+        return model
+
+
+class ListedTwice(WithoutOptimizations):
+    max_norm = None
+
+    def make_optimizer(self):
+        return torch.optim.SGD([*self.weights, self.weights[4]], 0.1, foreach=False)
+
+
 class Normalized(torch.optim.SGD):
     def step(self):
         nn.utils.clip_grad_norm_(self.param_groups[0]["params"], 0.1)

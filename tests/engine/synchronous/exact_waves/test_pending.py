@@ -19,11 +19,12 @@ from tests.emulated_cuda.worker import skip_without_emulation
 from tests.exchange import ranks
 from tests.support.logs import Log
 from tests.support.models import assert_same
+from tests.support.texts import classify
 from tests.support.torch_versions import fully_shard
 from wavelet._utils._torch.patches import PATCHES
 from wavelet.devices import allocator
 from wavelet.devices.products import native
-from wavelet.engine.synchronous.exact_waves.partial_step import PartialStep
+from wavelet.engine.synchronous.exact_waves.partial_step import PartialStep, partial_steps
 from wavelet.exchange import AllReduce
 from wavelet.exchange.sync.halves import ScatteredSum
 from wavelet.exchange.sync.ordered import OrderedAllReduce
@@ -126,6 +127,50 @@ def bypass_the_lookups(rank, size):
 
 def test_no_update_is_left_pending_on_a_torch_that_bypasses_the_patch():
     ranks.run(bypass_the_lookups, 2)
+
+
+def wrap_in_ddp(rank, size):
+    scenario = WithoutOptimizations(rank)
+    scenario.model = nn.parallel.DistributedDataParallel(scenario.model, find_unused_parameters=True)
+    scenario.loss = lambda model, batch: classify(getattr(model, "module", model), batch)
+    with scenario.engine() as engine:
+        train(scenario, engine, range(3))
+        assert not any(map(is_withheld, scenario.weights))
+    assert "DistributedDataParallel wraps the model" in engine.schedule.explain()
+    assert_same(scenario.weights, weights_after(rank, 3))
+
+
+def test_a_model_in_ddp_is_updated_within_the_call():
+    ranks.run(wrap_in_ddp, 2)
+
+
+def change_the_threads(rank, size):
+    class Counting(torch.optim.SGD):
+        def step(self):
+            counts.append(torch.get_num_threads())
+
+    counts, weights = [], [nn.Parameter(torch.ones(2))]
+    torch.set_num_threads(2)
+    (step,) = partial_steps(Counting(weights), [weights])
+    torch.set_num_threads(1)
+    step.run()
+    assert (counts, torch.get_num_threads()) == ([2], 1)
+
+
+def test_a_pending_update_has_the_threads_of_its_own_step():
+    ranks.run(change_the_threads, 1)
+
+
+def shard_with_a_group(rank, size):
+    scenario = WithoutOptimizations(rank)
+    fully_shard(scenario.model)
+    scenario.optimizer = torch.optim.SGD(scenario.model.parameters(), 0.1)
+    with pytest.raises(ValueError, match="leave exchange out"):
+        scenario.engine(scheduler=None, exchange=AllReduce(dist.new_group(), overlap_forward=True))
+
+
+def test_a_sharded_model_does_not_ignore_the_group_of_the_exchange():
+    ranks.run(shard_with_a_group, 2)
 
 
 def schedule_by_hand(rank, size):

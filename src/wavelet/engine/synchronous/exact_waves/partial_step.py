@@ -34,14 +34,14 @@ class PartialStep:
     def add(self, optimizer: Optimizer, settings: dict[str, object], weights: Sequence[nn.Parameter]) -> None:
         """Include some weights of one parameter group, with their current gradients."""
         states: dict[Tensor, dict[str, Tensor]] = defaultdict(dict)
-        stand_ins = [weight.data for weight in weights]
-        for weight, stand_in in zip(weights, stand_ins, strict=True):
-            stand_in.grad = weight.grad
+        aliases = [weight.data for weight in weights]
+        for weight, alias in zip(weights, aliases, strict=True):
+            alias.grad = weight.grad
             state = optimizer.state.get(weight, {})
-            states[stand_in] = {name: tensor.data for name, tensor in state.items()}
+            states[alias] = {name: tensor.data for name, tensor in state.items()}
             self.written += weight, *state.values()
         private = object.__new__(type(optimizer))
-        vars(private).update(vars(optimizer), state=states, param_groups=[{**settings, "params": stand_ins}])
+        vars(private).update(vars(optimizer), state=states, param_groups=[{**settings, "params": aliases}])
         self._optimizers.append(private)
 
     def run(self) -> None:
