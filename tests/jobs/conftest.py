@@ -43,3 +43,8 @@ def remedies(read):
         return [read(content, suffix, remedy) for remedy in remedies_in(refusal) if "{?}" not in remedy]
 
     return follow
+
+
+@pytest.fixture
+def in_empty_folder(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
-from wavelet.jobs.data import image_folders, image_tables, missing, unused
+from wavelet.jobs.data import image_tables, missing, unused
 from wavelet.jobs.data import labels as label_checks
 from wavelet.jobs.data.chats import has_answer, holds_chats
 from wavelet.jobs.data.columns import choose_columns
@@ -16,16 +16,20 @@ from wavelet.jobs.data.conversations import find_companions, read_conversations
 from wavelet.jobs.data.examples import DataRequest, check_form
 from wavelet.jobs.data.examples import Examples as Examples  # noqa: PLC0414  (released under this module)
 from wavelet.jobs.data.image_examples import as_images, read_image_folders
-from wavelet.jobs.data.names import CHAT_COLUMNS, SCORE_COLUMNS, Columns, TemplateName, as_written, normalize
+from wavelet.jobs.data.image_offers import offer_images
+from wavelet.jobs.data.image_sources import find_tables, note_on_table
+from wavelet.jobs.data.image_splits import SPLIT_FOLDER, add_split_folders, check_split_folders
+from wavelet.jobs.data.image_tree import ImageTree
+from wavelet.jobs.data.names import CHAT_COLUMNS, SCORE_COLUMNS, Columns, TemplateName, as_written
 from wavelet.jobs.data.offers import show_and_offer
 from wavelet.jobs.data.records import FileContents, read_class_folders, read_files
-from wavelet.jobs.data.rows import RowSelection
-from wavelet.jobs.data.sources import find_files, warn_of_unread_images
-from wavelet.jobs.data.splits import check_splits
-from wavelet.jobs.data.tables import Wanted
-from wavelet.jobs.data.templates import Template, UnknownField
+from wavelet.jobs.data.rows import RowSelection, parse_condition
+from wavelet.jobs.data.sources import VALIDATION_DATA, find_files, warn_of_unread_images
+from wavelet.jobs.data.splits import are_splits, check_splits
+from wavelet.jobs.data.tables import NoHeader
+from wavelet.jobs.data.templates import Template, UnknownField, values_at
 from wavelet.jobs.data.values import Record, columns_of, filled, is_messages, parsed_cell, printable, strings_in
-from wavelet.jobs.data.wrapped import RowsIn, check_not_wrapped
+from wavelet.jobs.data.wrapped import check_not_wrapped
 
 
 @contextmanager
@@ -40,7 +44,6 @@ def _without_collections() -> Iterator[None]:
             gc.enable()
 
 
-@_without_collections()
 def read_examples(
     path: Path | Sequence[Path],
     *,
@@ -79,41 +82,40 @@ def read_examples(
         ValueError: The data is unreadable, malformed or ambiguous. The message names the file and the line.
     """
     sources = [path] if isinstance(path, Path) else list(path)
-    if like:
-        task, classes = like.task, set(like.labels) if like.labels else None
-    named = (text_column, pair_column, label_column, answer_column)
-    asked = Columns(*(normalize(name) if name else None for name in named))
-    by_template = {role: template.column() for role, template in (templates or {}).items()}
-    system = by_template.pop("system", None)
-    request = DataRequest(
-        source=", ".join(map(str, sources)),
+    request = DataRequest.of(
+        sources,
+        Columns(text_column, pair_column, label_column, answer_column),
+        templates or {},
         task=task,
-        asked=asked._replace(**by_template),
-        templates=[template for template in (templates or {}).values() if template.column() is template.name],
-        system=system,
-        reasoning=normalize(reasoning_column) if reasoning_column else None,
-        ignored=[normalize(name) for name in ignore_columns],
-        conditions=drop_rows,
-        rows_in=RowsIn(rows_in, is_validation=like is not None) if rows_in else None,
+        reasoning_column=reasoning_column,
+        ignore_columns=ignore_columns,
+        drop_rows=drop_rows,
+        rows_in=rows_in,
         paragraphs=paragraphs,
-        classes=classes,
-        like=like,
         held_out=held_out,
+        like=like,
+        classes=classes,
     )
+    return read_request(sources, request)
+
+
+@contextmanager
+def reporting_errors(source: str) -> Iterator[None]:
+    """Turn the errors of reading `source` into a ValueError whose message is safe to print."""
     try:
-        if all(map(image_folders.is_image_folder, sources)):
-            return read_image_folders(sources, request)
-        tables = [path for path in held_out if not image_folders.is_image_folder(path)]
-        validation_files = find_files(tables, option="--validation")
-        files = find_files(sources, option="--validation" if like else "--data", without=validation_files)
-        examples = _read(files, sources, request)
-        if not examples.are_images:
-            warn_of_unread_images(sources)
-        return examples
+        yield
     except OSError as error:
-        raise ValueError(printable(f"{error.filename or request.source} cannot be read: {error.strerror}.")) from error
+        raise ValueError(printable(f"{error.filename or source} cannot be read: {error.strerror}.")) from error
     except ValueError as error:
         raise ValueError("\n".join(map(printable, str(error).split("\n")))) from error
+
+
+@_without_collections()
+def read_request(sources: Sequence[Path], request: DataRequest) -> Examples:
+    """Read the examples in `sources`, as `read_examples` does."""
+    try:
+        with reporting_errors(request.source):
+            return _read_sources(sources, request)
     except MemoryError:
         pass  # the traceback holds all the data read so far, so build the message after it is freed
     raise ValueError(
@@ -122,30 +124,69 @@ def read_examples(
     )
 
 
-def _read(files: list[Path], sources: list[Path], request: DataRequest) -> Examples:
-    """Read the examples in `files`. Folder names can be classes, unless `sources` lists the files one by one."""
-    named = Columns(*(None if isinstance(name, TemplateName) else name for name in request.asked))
-    template_columns = [names for template in request.templates for names in template.needed_columns()]
-    wanted = Wanted(
-        named,
-        template_columns,
-        whole_lines=request.task == "lm",
-        rows_in=request.rows_in,
-        paragraphs=request.paragraphs,
-    )
-    contents = None
+def _read_sources(sources: Sequence[Path], request: DataRequest) -> Examples:
+    trees = [ImageTree.of(source) for source in sources]
+    if all(_is_image_folder(tree, request) for tree in trees):
+        return read_image_folders(trees, request)
+    held_out = []
+    for source in request.held_out:
+        tree = ImageTree.of(source)
+        if not _is_image_folder(tree, request):
+            held_out += _files_of(source, tree, replace(request, option=VALIDATION_DATA), ())
+    files = []
+    for source, tree in zip(sources, trees, strict=True):
+        files += _files_of(source, tree, request, held_out)
+    examples = _read(files, trees, request, are_named=files == list(sources))
+    if not examples.are_images:
+        warn_of_unread_images(sources)
+    return examples
+
+
+def _has_images(tree: ImageTree, request: DataRequest) -> bool:
+    return bool(tree.images) if request.for_images else tree.is_mostly_images()
+
+
+def _is_image_folder(tree: ImageTree, request: DataRequest) -> bool:
+    """Whether a source has images and no table, which would say what to train on."""
+    return _has_images(tree, request) and not tree.tables
+
+
+def _files_of(source: Path, tree: ImageTree, request: DataRequest, without: Collection[Path]) -> list[Path]:
+    if request.for_images:
+        return find_tables(source, tree, request.option, without)
+    return find_files([source], option=request.option, without=without)
+
+
+def _read(files: list[Path], trees: Sequence[ImageTree], request: DataRequest, *, are_named: bool) -> Examples:
+    """Read the examples in `files`. Folder names can be classes, unless the files are named one by one."""
+    wanted, contents = request.wanted(), None
     try:
-        by_class = None if files == sources else read_class_folders(files, wanted, request.task)
+        by_class = None if are_named or request.for_images else read_class_folders(files, wanted, request.task)
         contents = by_class or read_files(files, wanted)
         with _offering_rows_in(contents, request):
             examples = _examples(contents, request)
-        check_form(examples, request.like)
+        check_form(examples, request.form)
     except ValueError as error:
-        lines = [f"{request.source}: {error}."]
-        if contents is None or not image_tables.lists_images(contents.records):
-            lines += filter(None, map(image_folders.note_on_table, sources))
+        message = str(error)
+        if isinstance(error, NoHeader) and request.for_images:
+            message = f"{error.problem}. {_offer(error.records, files, request)}"
+        lines = [f"{request.source}: {message}."]
+        is_one_list = (
+            len({file.parent for file in files}) == 1 and contents and image_tables.lists_images(contents.records)
+        )
+        if not is_one_list:
+            lines += [
+                note_on_table(tree, request.option) for tree in trees if tree.tables and _has_images(tree, request)
+            ]
         raise ValueError("\n".join(lines)) from error
-    return replace(examples, files=tuple(files), notes=(*sorted(contents.notes), *examples.notes))
+    notes = (*sorted(contents.notes), *examples.notes)
+    return replace(examples, files=tuple(files), notes=notes, are_whole_files=by_class is not None)
+
+
+def _offer(records: Sequence[Record], files: Collection[Path], request: DataRequest) -> str:
+    if request.for_images:
+        return offer_images(records, next(iter(files)), needs_label=request.asked.label not in columns_of(records))
+    return show_and_offer(records, request.task)
 
 
 @contextmanager
@@ -155,7 +196,8 @@ def _offering_rows_in(contents: FileContents, request: DataRequest) -> Iterator[
         yield
     except ValueError:
         if not request.rows_in and 0 < len(contents.records) == len(contents.columns_by_file):
-            check_not_wrapped(contents.records[0], request.task, has_named_text=bool(request.asked.text))
+            has_input = bool(request.asked.text) or request.for_images
+            check_not_wrapped(contents.records[0], request.task, has_named_text=has_input)
         raise
 
 
@@ -163,21 +205,31 @@ def _examples(contents: FileContents, request: DataRequest) -> Examples:
     if not contents.records:
         raise ValueError("it has no examples")
     rows = RowSelection(contents.records, request.source)
-    is_all_data = not (request.held_out or request.like)  # otherwise a condition may match only in the other split
-    for condition in request.conditions:
-        rows.drop(condition, must_match=is_all_data)
     all_columns = columns_of(contents.records)
-    request = _with_fields_as_templates(request, all_columns)
+    on_folders = [
+        condition
+        for condition in request.conditions
+        if parse_condition(condition)[0] == SPLIT_FOLDER and SPLIT_FOLDER not in all_columns
+    ]
+    request.drop_from(rows, [condition for condition in request.conditions if condition not in on_folders])
+    request = request.with_fields_as_templates(all_columns)
     in_templates = _fill_templates(rows.records, contents, request) & set(all_columns)
-    taken = {*request.ignored, *in_templates} - {*request.asked.names(), request.system}
+    consumed = () if request.for_images else in_templates  # the path of an image may contain its label
+    taken = {*request.ignored, *consumed} - {*request.asked.names(), request.system}
     present = [*(name for name in all_columns if name not in taken), *(template.name for template in request.templates)]
-    image_column = None if request.asked.text else image_tables.image_column(rows.records, present)
-    if image_column:
-        request = replace(request, asked=request.asked._replace(text=image_column))
+    are_images = request.for_images or (
+        not request.asked.text and image_tables.seems_to_be_images(rows.records, present)
+    )
+    if are_images:
+        table = next(iter(contents.columns_by_file))
+        request = replace(request, asked=image_tables.choose_image_columns(rows.records, present, request.asked, table))
     columns = _choose(rows.records, present, request)
     has_chats = not columns.label and holds_chats(filled(rows.records, columns.text or ""))
     _unpack_cells(rows.records, columns, has_chats=has_chats)
     _leave_out_incomplete(rows, columns, contents)
+    if are_images and columns.text and columns.label:
+        add_split_folders(rows.records, columns.text, columns.label)
+    request.drop_from(rows, on_folders)
     if not request.like:
         check_splits(rows, [name for name in all_columns if name not in (*columns, *request.ignored)], request.source)
 
@@ -191,15 +243,16 @@ def _examples(contents: FileContents, request: DataRequest) -> Examples:
         examples = _conversations(rows, present, columns, contents, request)
     else:
         examples = _texts(rows.records, columns, contents, request)
-    if image_column:
-        paths = image_tables.image_paths(rows.records, image_column, contents.columns_by_file)
-        examples = as_images(examples, paths, request)
+    if are_images:
+        examples = _images(examples, rows, columns, contents, request)
 
     used = {*columns.names(), *examples.companions.values(), *in_templates}
     undecided = [name for name in present if name not in used | rows.filtered]
     is_named = bool(request.asked.text or request.like)
     unused.check_columns(rows.records, undecided, columns, generates=generates, is_named=is_named)
     ignored = (*(name for name in all_columns if name not in used), *examples.ignored)
+    if are_images and SPLIT_FOLDER in request.ignored:
+        ignored = (*ignored, SPLIT_FOLDER)
     unknown = [name for name in request.ignored if name not in ignored and name.partition(".")[0] not in in_templates]
     if unknown and not request.like:
         listed = ", ".join(map(as_written, all_columns))
@@ -207,14 +260,21 @@ def _examples(contents: FileContents, request: DataRequest) -> Examples:
     return replace(examples, columns=columns, ignored=tuple(dict.fromkeys(ignored)), left_out=dict(rows.left_out))
 
 
-def _with_fields_as_templates(request: DataRequest, columns: Collection[str]) -> DataRequest:
-    """Turn column options that name a nested field, such as ``--text-column translation.en``, into templates."""
-    for role, name in request.asked._asdict().items():
-        if name and not isinstance(name, TemplateName) and name not in columns and name.partition(".")[0] in columns:
-            template = Template(f"{{{name!s}}}", f"--{role}-column")
-            asked = request.asked._replace(**{role: template.name})
-            request = replace(request, asked=asked, templates=[*request.templates, template])
-    return request
+def _images(
+    examples: Examples, rows: RowSelection, columns: Columns, contents: FileContents, request: DataRequest
+) -> Examples:
+    """Return the labelled `examples` with the images that their rows list."""
+    assert columns.text is not None
+    images = image_tables.images_in(rows.records, columns.text, contents.columns_by_file)
+    if request.like:
+        image_tables.warn_of_namesakes(images, columns.text, next(iter(contents.columns_by_file)))
+    elif SPLIT_FOLDER not in request.ignored:
+        decided = (*rows.filtered, *request.ignored)
+        has_split_option = any(are_splits(name, values_at(contents.records, name)) for name in decided)
+        # With validation data of its own, the table may divide a public dataset anew.
+        is_chosen = has_split_option or SPLIT_FOLDER in decided or bool(request.held_out)
+        check_split_folders(rows, request.source, is_chosen=is_chosen)
+    return as_images(examples, images, request)
 
 
 def _fill_templates(records: Sequence[Record], contents: FileContents, request: DataRequest) -> set[str]:
@@ -223,7 +283,7 @@ def _fill_templates(records: Sequence[Record], contents: FileContents, request: 
         try:
             template.fill(records, contents.class_names, request.source)
         except UnknownField as error:
-            raise ValueError(f"{error}. {show_and_offer(records, request.task)}") from None
+            raise ValueError(f"{error}. {_offer(records, contents.columns_by_file, request)}") from None
     return {name for template in request.templates for names in template.needed_columns() for name in names}
 
 

@@ -73,7 +73,7 @@ def load(
             raise ValueError(f"{spec} has its own data and settings: --data and its options need a Hugging Face model.")
         if fine_tuning.data is None:
             raise ValueError(f"The model {spec} needs texts or images to train on: give --data FILE.")
-        data = data or fine_tuning.read_data()
+        data = data or fine_tuning.read_data(spec)
         make_job = image_job if data.examples.are_images else text_job
         return _on(device, make_job(spec, data, fine_tuning, seed=seed, batch_size=batch_size))
     return _on(device, _from_code(spec, seed, batch_size))

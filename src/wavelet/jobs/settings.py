@@ -14,12 +14,19 @@ from typing import TypeVar
 
 from wavelet._utils.phases import Phase, in_phase
 from wavelet.jobs.data.choices import keeping_own_keys
+from wavelet.jobs.data.examples import DataRequest
+from wavelet.jobs.data.names import Columns
 from wavelet.jobs.data.rows import parse_condition
 from wavelet.jobs.data.templates import Template
-from wavelet.jobs.datafile import Examples, read_examples
+from wavelet.jobs.datafile import Examples, read_request
+from wavelet.jobs.model_inputs import takes_only_images
 from wavelet.jobs.summary import summarize
 
 _MAX_HELD_OUT = 1000
+_ONLY_FOR_TEXTS = (
+    *("text", "prompt", "text_column", "pair", "pair_column", "answer", "answer_column"),
+    *("system", "reasoning_column", "paragraphs"),
+)
 _Sample = TypeVar("_Sample")
 
 
@@ -96,6 +103,7 @@ class FineTuning:
         lora_alpha: LoRA's alpha, which scales the adapters' output by alpha / rank; by default 8.
         lora_target: The names of the modules that get adapters, or ``["all-linear"]``; by default PEFT chooses.
         weight_decay: AdamW's weight decay; by default 0.01.
+        image: A template for the path of each image that a table lists, such as ``"train/{id}.jpg"``.
     """
 
     data: str | None = None
@@ -125,6 +133,7 @@ class FineTuning:
     lora_alpha: float | None = None
     lora_target: Sequence[str] | None = None
     weight_decay: float | None = None
+    image: str | None = None
 
     def __post_init__(self) -> None:
         if self.task not in (None, "classification", "regression", "lm"):
@@ -146,10 +155,20 @@ class FineTuning:
             parse_condition(condition)
 
     @in_phase(Phase.READING)
-    def read_data(self) -> TrainingData:
-        """Read `data` and `validation`."""
+    def read_data(self, model: str | None = None) -> TrainingData:
+        """Read `data` and `validation`.
+
+        Args:
+            model: The name or folder of the model. Unless it is known to take images, the data decides what it is.
+        """
         assert self.data is not None
-        return self.with_validation(self.read(self.data))
+        return self.with_validation(self.read(self.data, for_images=model is not None and takes_only_images(model)))
+
+    def sources(self) -> list[Path]:
+        """Return the paths of `data` and `more_data`, or raise a ValueError if there are none."""
+        if self.data is None:
+            raise ValueError("There is nothing to read: give --data PATH.")
+        return _paths(self.data, self.more_data)
 
     def released_fingerprint(self) -> str | None:
         """Return the fingerprint that the releases up to 0.5.0 saved for this data, or None if they refused it."""
@@ -175,34 +194,49 @@ class FineTuning:
             examples, self.read(self.validation, like=examples) if self.validation else examples.held_out
         )
 
-    def read(self, path: str | Path, like: Examples | None = None) -> Examples:
+    def read(self, path: str | Path, like: Examples | None = None, *, for_images: bool = False) -> Examples:
         """Read the training data at `path` and in `more_data`.
 
         If `like` gives the training examples, read matching validation data at `path` and in `more_validation` instead.
         """
-        more = self.more_validation if like else self.more_data
-        return read_examples(
-            _paths(path, more),
+        sources = _paths(path, self.more_validation if like else self.more_data)
+        return read_request(sources, self.request(sources, like, for_images=for_images))
+
+    def request(
+        self, sources: Sequence[Path], like: Examples | None = None, *, for_images: bool = False
+    ) -> DataRequest:
+        """Return what the readers need to know. `for_images` says that the model is known to take images.
+
+        Raises:
+            ValueError: An option for texts is given for images.
+        """
+        for_images = for_images or bool(self.image) or bool(like and like.are_images)
+        for name in _ONLY_FOR_TEXTS if for_images else ():
+            if option := self._given(name):
+                raise ValueError(
+                    f"{option} is for texts, and the model classifies images: leave it out. In a table, --image names "
+                    "the images and --label their classes."
+                )
+        return DataRequest.of(
+            sources,
+            Columns(self.text_column, self.pair_column, self.label_column, self.answer_column),
+            self._templates(),
             task=self.task,
-            text_column=self.text_column,
-            pair_column=self.pair_column,
-            label_column=self.label_column,
-            answer_column=self.answer_column,
             reasoning_column=self.reasoning_column,
-            templates=self._templates(),
             ignore_columns=self.ignore_column or (),
             drop_rows=self.drop_rows or (),
             rows_in=self.rows_in,
             paragraphs=bool(self.paragraphs),
             held_out=_paths(self.validation, self.more_validation) if self.validation and not like else (),
             like=like,
+            for_images=for_images,
         )
 
     def _templates(self) -> dict[str, Template]:
         templates = {}
-        for name in ("text", "prompt", "pair", "label", "answer", "system"):
+        for name in ("text", "prompt", "image", "pair", "label", "answer", "system"):
             if (text := getattr(self, name)) is not None:
-                template = templates["text" if name == "prompt" else name] = Template(text, f"--{name}")
+                template = templates["text" if name in ("prompt", "image") else name] = Template(text, f"--{name}")
                 if not template.has_fields() and name != "system":
                     raise ValueError(
                         f"--{name} {text!r} has no field: put a column's name in braces, as in {{{text}}}."
@@ -210,7 +244,7 @@ class FineTuning:
         return templates
 
     def _check_roles(self) -> None:
-        text = self._given("text", "prompt", "text_column")
+        text = self._given("text", "prompt", "image", "text_column")
         label, answer = self._given("label", "label_column"), self._given("answer", "answer_column")
         self._given("pair", "pair_column")
         if self.task == "lm" and label:

@@ -20,8 +20,13 @@ ExamplePart = tuple[str, str, bool]
 def summarize(examples: Examples, num_training: int, num_validation: int) -> list[str]:
     """Return the lines that say what was read, and what the model will learn from the first example."""
     counts = f"Examples: {num_training:,} for training, {num_validation:,} for validation"
-    lines = [*_reading(examples), counts, "The first example:", *part_lines(_first_example(examples))]
+    lines = [*reading_lines(examples), counts, "The first example:", *part_lines(_first_example(examples))]
     return [printable(line) for line in lines]
+
+
+def reading_lines(examples: Examples) -> list[str]:
+    """Return the lines that name the task, the classes, the files, the columns and the rows that are left out."""
+    return [printable(line) for line in _reading(examples)]
 
 
 def part_lines(parts: Iterable[ExamplePart]) -> list[str]:
@@ -60,7 +65,7 @@ def _reading(examples: Examples) -> Iterator[str]:
     yield from examples.notes
     columns = examples.columns
     roles = {role: columns.option(role) for role in columns._fields} | (
-        {"text": "images"} if examples.are_images else {}
+        {"text": "--image"} if examples.are_images else {}
     )
     used = [f"{name} ({roles[role]})" for role, name in columns._asdict().items() if name]
     used += [as_written(name) + ("" if name == role else f" ({role})") for role, name in examples.companions.items()]

@@ -54,8 +54,8 @@ def test_a_folder_for_each_class_with_what_systems_and_cameras_leave_there():
 
 def test_a_photo_in_an_unknown_format_is_not_left_out_in_silence():
     draw("photos")
-    Path("photos/dog/5.heic").touch()
-    with pytest.warns(wavelet.DataWarning, match=r"left out 1 of 5 files.*5\.heic"):
+    Path("photos/dog/5.pgm").touch()
+    with pytest.warns(wavelet.DataWarning, match=r"left out 1 of 5 files.*5\.pgm"):
         assert listed(read().examples) == of("photos")
 
 
@@ -162,7 +162,7 @@ def test_an_image_is_read_as_people_see_it(mode, stored, seen):
     draw("photos")
     Image.new(mode, (2, 2), stored).save("photos/cat/2.png")
     assert open_image("photos/cat/2.png").getpixel((0, 0)) == (seen,) * 3
-    assert any("transparent or have 16 bits" in line for line in read().summary()) == (mode not in ("L", "1"))
+    assert any("unlike in a pipeline" in line for line in read().summary()) == (mode not in ("L", "1"))
 
 
 def test_a_photo_is_turned_as_its_camera_says():
@@ -177,7 +177,7 @@ def test_a_photo_is_turned_as_its_camera_says():
 def test_a_stray_table_among_the_images_is_named():
     draw("photos")
     Path("photos/info.json").write_text('{"source": "my camera"}')
-    with pytest.raises(ValueError, match=r"photos holds images, and is read through photos.info\.json\. To take its"):
+    with pytest.raises(ValueError, match=r"photos holds images, and is read through photos.info\.json\. In place of"):
         read()
 
 
@@ -187,7 +187,7 @@ def test_a_table_beside_images_without_classes_is_asked_for_their_names(names):
     Path("photos/labels.csv").write_text("id,size,weight\n1,3,4\n2,5,6\n")
     with pytest.raises(ValueError, match="needs a column with their file names") as raised:
         read()
-    assert "move that file" not in str(raised.value)
+    assert "as the classes" not in str(raised.value)
 
 
 def test_a_table_that_lists_the_images_is_not_blamed_for_a_damaged_one():

@@ -95,3 +95,18 @@ def test_the_limit_of_an_example_is_for_each_wrapped_row(monkeypatch, indent):
     rows[7]["text"] *= 100
     with pytest.raises(ValueError, match="row 8 of data is longer than the limit"):
         read("big.json", {"data": rows}, rows_in="data")
+
+
+def test_texts_and_labels_in_parallel_files_are_named():
+    Path("train_text.txt").write_text("It came late.\nIt works.\nIt broke.\n")
+    Path("train_labels.txt").write_text("0\n1\n0\n")
+    with pytest.raises(ValueError, match=r"train_labels\.txt seems to have a label for each line.*`--task lm`"):
+        read("train_*")
+    assert len(read("train_*", task="lm").examples.texts) == 6
+
+
+def test_several_intents_are_named_and_no_slot_is_offered():
+    rows = [{"text": "Move it.", "intents": ["change", "order"], "slots": {"day": number % 2}} for number in range(6)]
+    with pytest.raises(ValueError, match="intents holds several labels") as refusal:
+        read("intents.json", rows)
+    assert "slots" not in str(refusal.value)

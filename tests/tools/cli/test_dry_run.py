@@ -42,8 +42,8 @@ def test_a_model_that_suits_the_task(arguments, capsys):
     ("arguments", "message"),
     [
         ("encoder", "not a causal language model: give `--text '{question}' --label '{answer}'`"),
-        ("images", "classifies images, and the data is for language modelling"),
-        (f"images {CLASSIFY}", "classifies images, and the data is for classification of texts"),
+        ("images", "classifies images, and no column has the names of image files"),
+        (f"images {CLASSIFY}", "--text is for texts, and the model classifies images"),
         (f"speech {CLASSIFY}", "has no head for the classification of texts"),
         ("empty", "cannot be loaded"),
         (f"encoder {CLASSIFY} --max-length 600", "give at most 512"),

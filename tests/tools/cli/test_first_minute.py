@@ -17,6 +17,7 @@ from .conftest import write_job
 WITHOUT_TORCH = """
 import sys
 sys.modules["torch"] = sys.modules["numpy"] = sys.modules["transformers"] = None
+sys.modules["huggingface_hub"] = None  # so that no test asks the Hub about a made-up model
 from wavelet.tools.cli.app import run
 print([run(line.split()) for line in sys.argv[1:]])
 """

@@ -29,6 +29,8 @@ def choose_columns(records: Sequence[Record], present: Sequence[str], asked: Col
         chosen = _generating(sample, present, asked, task) or _reading(sample, present, asked, task)
     except _Undecided as error:
         forms.check_unrecognized(records, present, asked)
+        if task in (None, "classification") and not asked.names():
+            forms.check_plural_labels(records, present)
         hint = "" if task == "lm" else forms.hint_at_several_labels(records, present)
         raise ValueError(f"{error}. {show_and_offer(records, task)}{hint}") from None
     if len(set(chosen.names())) < len(chosen.names()):

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import KW_ONLY, dataclass, field
+from dataclasses import KW_ONLY, dataclass, field, replace
 from pathlib import Path
 
 from wavelet.jobs.data.chats import Chat
-from wavelet.jobs.data.names import Columns
+from wavelet.jobs.data.image_files import FULL_DECODING, ImageDecoding, ImageSource
+from wavelet.jobs.data.names import Columns, TemplateName, normalize
+from wavelet.jobs.data.rows import RowSelection
+from wavelet.jobs.data.sources import TRAINING_DATA, VALIDATION_DATA, SourceOption
+from wavelet.jobs.data.tables import Wanted
 from wavelet.jobs.data.templates import Template
+from wavelet.jobs.data.values import Record
 from wavelet.jobs.data.wrapped import RowsIn
 
 _NO_COLUMNS = Columns()
@@ -19,7 +24,7 @@ class Examples:
     """The examples that were read from data files. It unpacks as ``texts, labels``.
 
     Args:
-        texts: The texts, the first of each pair, the message before each chat's first answer, or the paths of images.
+        texts: The texts, the first of each pair, the message before each chat's first answer, or the names of images.
         labels: The class of each text, for classification.
         pairs: The second text of each pair.
         scores: The number to predict for each text, for regression.
@@ -33,6 +38,9 @@ class Examples:
         notes: Sentences that say how plain text was divided into examples, or where the images are from.
         checksums: The checksum of each image file, or None if the examples are not images.
         held_out: The validation images, if the image folder has a validation split.
+        images: The file or the cell that holds each image.
+        decoding: How the images become pixels.
+        are_whole_files: Whether each text is a file in the folder of its class.
     """
 
     texts: list[str]
@@ -50,6 +58,9 @@ class Examples:
     notes: tuple[str, ...] = ()
     checksums: list[int] | None = None
     held_out: Examples | None = None
+    images: Sequence[ImageSource] = ()
+    decoding: ImageDecoding = FULL_DECODING
+    are_whole_files: bool = False
 
     def __iter__(self) -> Iterator[list[str] | None]:
         return iter((self.texts, self.labels))
@@ -64,7 +75,7 @@ class Examples:
 
     @property
     def are_images(self) -> bool:
-        """Whether the examples are images, in which case `texts` holds their paths."""
+        """Whether the examples are images, in which case `texts` holds their names."""
         return self.checksums is not None
 
     @property
@@ -83,7 +94,16 @@ class Examples:
 
 @dataclass(frozen=True, kw_only=True)
 class DataRequest:
-    """The arguments of `read_examples`, with normalized names. `source` is what messages call the data."""
+    """The arguments of `read_examples`, with normalized names.
+
+    Args:
+        source: What messages call the data.
+        option: The command-line option that has named the data.
+        form: The `Examples.form` that the data must have, or None for any.
+        for_images: Whether the model is known to take images. Their column then has the role ``text``.
+        must_match: Whether each of the `conditions` must match a row.
+        recorded_conditions: Those of the `conditions` that come from a saved model's training.
+    """
 
     source: str
     task: str | None
@@ -98,9 +118,89 @@ class DataRequest:
     classes: Collection[str] | None
     like: Examples | None
     held_out: Sequence[Path]
+    option: SourceOption
+    form: str | None
+    for_images: bool
+    must_match: bool
+    recorded_conditions: Collection[str] = ()
+
+    @classmethod
+    def of(
+        cls,
+        sources: Sequence[Path],
+        named: Columns,
+        templates: Mapping[str, Template],
+        *,
+        task: str | None,
+        reasoning_column: str | None,
+        ignore_columns: Sequence[str],
+        drop_rows: Sequence[str],
+        rows_in: str | None,
+        paragraphs: bool,
+        held_out: Sequence[Path],
+        like: Examples | None,
+        classes: Collection[str] | None = None,
+        for_images: bool = False,
+    ) -> DataRequest:
+        """Normalize the arguments of `read_examples`. `named` has the columns that they name."""
+        if like:
+            task, classes = like.task, set(like.labels) if like.labels else None
+        by_template = {role: template.column() for role, template in templates.items()}
+        system = by_template.pop("system", None)
+        return cls(
+            source=", ".join(map(str, sources)),
+            task=task,
+            asked=Columns(*(normalize(name) if name else None for name in named))._replace(**by_template),
+            templates=[template for template in templates.values() if template.column() is template.name],
+            system=system,
+            reasoning=normalize(reasoning_column) if reasoning_column else None,
+            ignored=[normalize(name) for name in ignore_columns],
+            conditions=drop_rows,
+            rows_in=RowsIn(rows_in, is_validation=like is not None) if rows_in else None,
+            paragraphs=paragraphs,
+            classes=classes,
+            like=like,
+            held_out=held_out,
+            option=VALIDATION_DATA if like else TRAINING_DATA,
+            form=like.form if like else None,
+            for_images=for_images,
+            must_match=not (held_out or like),  # otherwise a condition may match only in the other split
+        )
+
+    def wanted(self) -> Wanted:
+        """Return what the request says about a file's columns and layout."""
+        wanted = Wanted(
+            Columns(*(None if isinstance(name, TemplateName) else name for name in self.asked)),
+            [names for template in self.templates for names in template.needed_columns()],
+            whole_lines=self.task == "lm",
+            rows_in=self.rows_in,
+            paragraphs=self.paragraphs,
+        )
+        return wanted.of_images() if self.for_images else wanted
+
+    def select(self, records: list[Record]) -> RowSelection:
+        """Return the records that meet none of the `conditions`."""
+        rows = RowSelection(records, self.source)
+        self.drop_from(rows, self.conditions)
+        return rows
+
+    def drop_from(self, rows: RowSelection, conditions: Sequence[str]) -> None:
+        """Apply some of the `conditions`. A recorded ``split=test`` does not apply to a file of only test rows."""
+        for condition in conditions:
+            is_recorded = condition in self.recorded_conditions
+            rows.drop(condition, must_match=self.must_match and not is_recorded, is_optional=is_recorded)
+
+    def with_fields_as_templates(self, columns: Collection[str]) -> DataRequest:
+        """Turn column options that name a nested field, such as ``--text-column translation.en``, into templates."""
+        asked, templates = self.asked, list(self.templates)
+        for role, name in self.asked._asdict().items():
+            if name and not isinstance(name, TemplateName) and name not in columns and name.split(".")[0] in columns:
+                templates.append(Template(f"{{{name!s}}}", f"--{role}-column"))
+                asked = asked._replace(**{role: templates[-1].name})
+        return replace(self, asked=asked, templates=templates)
 
 
-def check_form(examples: Examples, like: Examples | None) -> None:
-    """Raise a ValueError unless validation data is for the same task as the training data."""
-    if like and examples.form != like.form:
-        raise ValueError(f"it is for {examples.form}, and the training data for {like.form}: give the same columns")
+def check_form(examples: Examples, form: str | None) -> None:
+    """Raise a ValueError unless validation data has the `form` of the training data."""
+    if form and examples.form != form:
+        raise ValueError(f"it is for {examples.form}, and the training data for {form}: give the same columns")

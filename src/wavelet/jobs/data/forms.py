@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
-from wavelet.jobs.data import names
+from wavelet.jobs.data import kinds, names
 from wavelet.jobs.data.names import Columns, as_written, normalize
-from wavelet.jobs.data.values import Record, as_number, filled, is_messages
+from wavelet.jobs.data.values import Record, as_number, filled, is_messages, spread
 
 _NUM_SAMPLED = 200
+_PLURAL_LABEL_COLUMNS = ("categories", "classes", "intents", "sentiments")
 
 
 def _needs_job_file(task: str, example: str) -> str:
@@ -69,6 +71,38 @@ def check_unrecognized(records: Sequence[Record], present: Sequence[str], asked:
             raise _labels_for_words(tags, name)
         if name in names.LABEL_COLUMNS and _has_several_labels(sample, name):
             raise _several_labels(name)
+
+
+def check_plural_labels(records: Sequence[Record], present: Sequence[str]) -> None:
+    """Raise a ValueError if texts without a label have lists in a column such as ``intents``."""
+    if not set(present) & set(names.TEXT_COLUMNS):
+        return
+    for name in present:
+        if name in _PLURAL_LABEL_COLUMNS and _has_several_labels(records, name):
+            raise SeveralLabels(
+                f"{name} holds several labels for a text. {MULTI_LABEL}. To learn another field, give --text with "
+                "--label, or --prompt with --answer"
+            )
+
+
+def check_not_parallel(lines_by_file: Mapping[Path, Sequence[Record]]) -> None:
+    """Raise a ValueError if one text file seems to have the label for each line of another."""
+    labels = {file: len(lines) for file, lines in lines_by_file.items() if _are_labels(file, lines)}
+    texts = {len(lines): file for file, lines in lines_by_file.items() if file not in labels}
+    for file, num_lines in labels.items():
+        if num_lines in texts:
+            raise ValueError(
+                f"{file} seems to have a label for each line of {texts[num_lines]}, and the command does not read "
+                "parallel files: join them into one table with the columns text and label, or give `--task lm` to "
+                "train on all lines as texts"
+            )
+
+
+def _are_labels(file: Path, lines: Sequence[Record]) -> bool:
+    values = [str(line).strip() for line in filled(spread(lines), "text")]
+    if "label" in file.name.lower():
+        return kinds.are_short(values)
+    return len(set(values)) < len(values) and kinds.are_classes(values) and not kinds.is_prose(values)
 
 
 def _labels_for_words(tags: str, words: str) -> ValueError:

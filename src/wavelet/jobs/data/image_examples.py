@@ -1,4 +1,4 @@
-"""Turns folders of images, or the files that a table lists, into examples."""
+"""Turns folders of images, or the images that a table lists, into examples."""
 
 from __future__ import annotations
 
@@ -6,53 +6,75 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.data import image_folders
 from wavelet.jobs.data import labels as label_checks
 from wavelet.jobs.data.examples import DataRequest, Examples, check_form
-from wavelet.jobs.data.image_files import check_images
+from wavelet.jobs.data.image_checks import check_images
+from wavelet.jobs.data.image_files import ImageSource
+from wavelet.jobs.data.image_tree import ImageTree
 from wavelet.jobs.data.rows import RowSelection
-from wavelet.jobs.data.values import strings_in
+from wavelet.jobs.data.values import Record, printable, strings_in
 
 
-def read_image_folders(sources: Sequence[Path], request: DataRequest) -> Examples:
+def read_image_folders(trees: Sequence[ImageTree], request: DataRequest) -> Examples:
     """Read the requested split of image folders. Training examples get any validation split as their `held_out`."""
-
-    def read(folders: Sequence[Path], request: DataRequest) -> Examples:
-        records = [record for folder in folders for record in image_folders.read_classes(folder)]
-        rows = RowSelection(records, request.source)
-        for condition in request.conditions:
-            rows.drop(condition, must_match=not (request.held_out or request.like))
-        paths = [Path(values["image"]) for _, values in rows.records]
-        labels = strings_in(rows.records, "label")
-        label_checks.check_spellings(rows.records, labels, "label", request.source, request.classes)
-        return as_images(Examples([], labels, left_out=dict(rows.left_out)), paths, request)
-
+    splits = [image_folders.splits_of(tree) for tree in ImageTree.merged(trees)]
     try:
-        if request.asked.names() or request.ignored or request.rows_in or request.paragraphs:
-            raise ValueError("a folder of images has no columns or paragraphs: leave out the options for those")
-        splits = [image_folders.splits_of(source) for source in sources]
-        if request.like:
-            examples = read([split.validation or split.training for split in splits], request)
-            check_form(examples, request.like)
-            return examples
-        examples = read([split.training for split in splits], request)
-        notes = [note for split in splits for note in split.notes(is_validated=not request.held_out)]
-        if not request.held_out and (folders := [split.validation for split in splits if split.validation]):
-            held_out = read(folders, replace(request, like=examples, classes=examples.classes))
-            examples = replace(examples, held_out=held_out)
+        return _for_evaluation(splits, request) if request.like else _for_training(splits, request)
     except ValueError as error:
         raise ValueError(f"{request.source}: {error}.") from error
+
+
+def as_images(examples: Examples, images: Sequence[ImageSource], request: DataRequest) -> Examples:
+    """Check that the images can be decoded, and return `examples` with them, and with their names as its `texts`."""
+    if request.task not in (None, "classification") or not examples.labels or examples.pairs:
+        raise ValueError("the command only classifies images, by one column of labels: use a job file for other tasks")
+    checksums, decoding, notes = check_images(images, request.like.decoding if request.like else None)
+    names = list(map(str, images))
+    _warn_of_several_labels(names, examples.labels)
+    return replace(examples, texts=names, images=images, checksums=checksums, decoding=decoding, notes=notes)
+
+
+def _for_training(splits: Sequence[image_folders.Splits], request: DataRequest) -> Examples:
+    if request.asked.names() or request.ignored or request.rows_in or request.paragraphs:
+        raise ValueError("a folder of images has no columns or paragraphs: leave out the options for those")
+    training = _records([split.training for split in splits])
+    validation = [] if request.held_out else _records([split.validation for split in splits if split.validation])
+    request.select(training + validation)  # A condition must match a row, but that may be in either split.
+    request = replace(request, must_match=False)
+    examples = _examples(request.select(training), request)
+    for split in splits:
+        image_folders.warn_of_doubtful_classes(split.training, examples.classes)
+    if validation:
+        held_out = _examples(request.select(validation), replace(request, like=examples, classes=examples.classes))
+        examples = replace(examples, held_out=held_out)
+    notes = [note for split in splits for note in split.notes(is_validated=not request.held_out)]
     return replace(examples, notes=(*notes, *examples.notes))
 
 
-def as_images(examples: Examples, paths: Sequence[Path], request: DataRequest) -> Examples:
-    """Check that the image files can be decoded, and return `examples` with their paths as its `texts`."""
-    if request.task not in (None, "classification") or not examples.labels or examples.pairs:
-        raise ValueError("the command only classifies images, by one column of labels: use a job file for other tasks")
-    checked = check_images(paths)
-    note = (
-        f"{checked.num_converted:,} images are transparent or have 16 bits. They are put on white and scaled to 8 "
-        "bits, so do the same to such images before you classify them."
-    )
-    notes = (note,) if checked.num_converted else ()
-    return replace(examples, texts=list(map(str, paths)), checksums=checked.checksums, notes=notes)
+def _for_evaluation(splits: Sequence[image_folders.Splits], request: DataRequest) -> Examples:
+    trees = [split.for_evaluation() for split in splits]
+    examples = _examples(request.select(_records(trees)), request)
+    check_form(examples, request.form)
+    return replace(examples, notes=(*(f"Images: {tree.path}" for tree in trees), *examples.notes))
+
+
+def _records(trees: Sequence[ImageTree]) -> list[Record]:
+    return [record for tree in trees for record in image_folders.read_classes(tree)]
+
+
+def _examples(rows: RowSelection, request: DataRequest) -> Examples:
+    paths = [Path(values["image"]) for _, values in rows.records]
+    labels = strings_in(rows.records, "label")
+    label_checks.check_spellings(rows.records, labels, "label", request.source, request.classes)
+    return as_images(Examples([], labels, left_out=dict(rows.left_out)), paths, request)
+
+
+def _warn_of_several_labels(names: Sequence[str], labels: Sequence[str]) -> None:
+    first_labels: dict[str, str] = {}
+    for name, label in zip(names, labels, strict=True):
+        if first_labels.setdefault(name, label) != label:
+            finding = f"{name} is listed as both {first_labels[name]!r} and {label!r}, and each row is one example"
+            warn(printable(f"{finding}. Boxes, or several labels on an image, need a job file."), DataWarning)
+            return

@@ -5,129 +5,130 @@ For example, the files are ``photos/cat/1.jpg``, or ``photos/train/cat/1.jpg`` a
 
 from __future__ import annotations
 
-from pathlib import Path
+from collections.abc import Collection
 from typing import NamedTuple
 
+from wavelet._utils.text.terminal import quoted
 from wavelet._utils.text.warnings import DataWarning, warn
-from wavelet.jobs.data.image_files import is_image
+from wavelet.jobs.data.image_tree import ImageTree
 from wavelet.jobs.data.names import HELD_OUT, TRAINING
-from wavelet.jobs.data.sources import is_beside_data, is_table
 from wavelet.jobs.data.values import Record, printable
 
-_LAYOUT = "put the images of each class into a folder of that name, or list them with their labels in a table"
+LAYOUT = "put the images of each class into a folder of that name, or list them with their labels in a table"
 
 
 class Splits(NamedTuple):
     """The training and validation folders of a dataset. `others` names unused splits, and is None without splits."""
 
-    training: Path
-    validation: Path | None = None
+    training: ImageTree
+    validation: ImageTree | None = None
     others: tuple[str, ...] | None = None
 
     def notes(self, *, is_validated: bool) -> list[str]:
         """Return lines that tell the user which folders are used. `is_validated` says whether `validation` is used."""
         if self.others is None:
             return []
-        notes = [f"Training images: {self.training}"]
+        notes = [f"Training images: {self.training.path}"]
         if is_validated and self.validation is not None:
-            notes.append(f"Validation images: {self.validation}")
+            notes.append(f"Validation images: {self.validation.path}")
         return [*notes, f"Folders left out: {', '.join(self.others)}"] if self.others else notes
 
-
-def is_image_folder(source: Path) -> bool:
-    """Whether most files below a folder are images, and none is a table, which would say what to train on."""
-    files = _mostly_images(source)
-    return bool(files) and not any(map(is_table, files))
-
-
-def note_on_table(source: Path) -> str | None:
-    """Return a hint for a folder of images that is read through a table which does not list them, or else None."""
-    table = next(filter(is_table, _mostly_images(source)), None)
-    if table is None:
-        return None
-    finding = f"{source} holds images, and is read through {table}."
-    if len(_folders_with_images(_unwrapped(source))) < 2:
-        return f"{finding} To train on the images, it needs a column with their file names, such as 1.jpg."
-    return f"{finding} To take its folders as the classes, move that file out."
+    def for_evaluation(self) -> ImageTree:
+        """Return the validation folder, or else the training folder, with a warning if it is named as such."""
+        if self.validation is None and self.others is not None:
+            message = f"{self.training.path} is used for evaluation, since no other split has folders for the classes."
+            warn(printable(message), DataWarning)
+        return self.validation or self.training
 
 
-def splits_of(folder: Path) -> Splits:
+def splits_of(tree: ImageTree) -> Splits:
     """Find the folders of a dataset's splits. Without splits, the dataset's own folder is the training folder."""
-    folder = _unwrapped(folder)
-    parts = {part: _unwrapped(part) for part in _folders_with_images(folder)}
-    labelled = {part.name: inner for part, inner in parts.items() if _folders_with_images(inner)}
-    training = [name for name in labelled if TRAINING.search(name.lower())]
-    held_out = [name for name in labelled if HELD_OUT.search(name.lower())]
+    tree = tree.unwrapped()
+    parts = {name: part.unwrapped() for name, part in tree.folders.items()}
+    training = [name for name, part in parts.items() if TRAINING.search(name.lower()) and _has_classes(part)]
+    held_out = [name for name in parts if HELD_OUT.search(name.lower())]
     # A class of vehicles may be named train too, but then it has no other split beside it.
-    has_other_split = any(HELD_OUT.search(part.name.lower()) for part in parts)
-    if len(training) != 1 or not has_other_split:
-        return Splits(folder)
-    validation = min(held_out, key=lambda name: "test" in name.lower(), default=None)
-    others = tuple(part.name for part in parts if part.name not in (training[0], validation))
-    return Splits(labelled[training[0]], None if validation is None else labelled[validation], others)
+    if len(training) != 1 or not held_out:
+        return Splits(tree)
+    classes = parts[training[0]].folders.keys()
+    # A single folder that is no class, such as val/images, only holds unlabelled images.
+    labelled = [name for name in held_out if len(parts[name].folders) > 1 or parts[name].folders.keys() & classes]
+    validation = min(labelled, key=lambda name: "test" in name.lower(), default=None)
+    others = tuple(name for name in parts if name not in (training[0], validation))
+    return Splits(parts[training[0]], None if validation is None else parts[validation], others)
 
 
-def read_classes(folder: Path) -> list[Record]:
+def read_classes(tree: ImageTree) -> list[Record]:
     """Return a record with an ``image`` and a ``label`` for each image in the folders of the classes.
 
     Raises:
         ValueError: The images are not in one folder per class.
     """
-    classes = _folders_with_images(folder)
-    if not classes:
-        raise ValueError(f"the images in {folder} have no classes: {_LAYOUT}")
-    _check_not_grouped(classes)
-    labels = {
-        file: class_folder.name for class_folder in classes for file in _files_below(class_folder) if is_image(file)
-    }
-    if others := [file for file in _files_below(folder) if file not in labels]:
-        count, first = f"{len(others):,} of {len(others) + len(labels):,} files", others[0].relative_to(folder)
-        message = f"{folder}: left out {count}, which are not images of a known format in a class, first {first}."
-        warn(printable(message), DataWarning)
+    check_layout(tree)
+    labels = {file: name for name, folder in tree.folders.items() for file in folder.images}
+    tree.warn_of_others(labels, "images of a known format in a class")
     return [(str(file), {"image": str(file), "label": label}) for file, label in labels.items()]
 
 
-def _mostly_images(source: Path) -> list[Path]:
-    """Return the files below a folder if most of them are images, and otherwise none."""
-    files = _files_below(source) if source.is_dir() else []
-    return files if sum(map(is_image, files)) > len(files) / 2 else []
+def check_layout(tree: ImageTree) -> None:
+    """Raise a ValueError unless the folders directly inside `tree` can be taken for classes."""
+    if not tree.folders:
+        raise ValueError(f"the images in {tree.path} have no classes: {LAYOUT}")
+    names = [name.lower() for name in tree.folders]
+    nested = _nested_among_flat(tree)
+    has_parts = bool(nested) and ("images" in names or any(TRAINING.fullmatch(name.lower()) for name in nested))
+    if has_parts or _are_splits(names):
+        divided = [folder.path for folder in tree.folders.values() if len(folder.unwrapped().folders) > 1]
+        offers = " or ".join(f"`--data {quoted(str(path))}`" for path in divided)
+        raise ValueError(
+            f"the folders {', '.join(tree.folders)} seem to be splits or parts of a dataset, and not its classes: "
+            + (f"give {offers} for the classes inside" if offers else LAYOUT)
+            + ". If they are classes, rename them"
+        )
+    _check_not_grouped(tree)
 
 
-def _entries_of(folder: Path) -> list[Path]:
-    """List a folder's entries that may hold data.
-
-    Folders and images are exempt from `is_beside_data`: a class may be named license, and a photo _DSC0001.JPG.
-    """
-    visible = (path for path in sorted(folder.iterdir()) if not path.name.startswith((".", "__MACOSX")))
-    return [path for path in visible if path.is_dir() or is_image(path) or not is_beside_data(path)]
-
-
-def _files_below(folder: Path) -> list[Path]:
-    return [file for path in _entries_of(folder) for file in (_files_below(path) if path.is_dir() else [path])]
-
-
-def _folders_with_images(folder: Path) -> list[Path]:
-    return [path for path in _entries_of(folder) if path.is_dir() and any(map(is_image, _files_below(path)))]
+def warn_of_doubtful_classes(tree: ImageTree, classes: Collection[str]) -> None:
+    """Warn if one of the `classes` that are trained on seems to group other classes, or to hold test images."""
+    if nested := [name for name in _nested_among_flat(tree) if name in classes]:
+        finding = f"unlike other classes, {nested[0]} has its images in inner folders, which count as one class"
+        warn(printable(f"{tree.path}: {finding}. If they are classes, move them up."), DataWarning)
+    parents = {image.parent for name, folder in tree.folders.items() if name in classes for image in folder.images}
+    for parent in sorted(parents):
+        if any(HELD_OUT.fullmatch(part.lower()) for part in parent.relative_to(tree.path).parts):
+            warn(printable(f"{parent} is trained on. If it is for evaluation, move it elsewhere."), DataWarning)
+            return
 
 
-def _unwrapped(folder: Path) -> Path:
-    """Descend through folders that only wrap the dataset, as unpacked archives often have them."""
-    inner = _folders_with_images(folder)
-    is_wrapper = len(inner) == 1 and _folders_with_images(inner[0]) and not any(map(is_image, _entries_of(folder)))
-    return _unwrapped(inner[0]) if is_wrapper else folder
+def _has_classes(split: ImageTree) -> bool:
+    """Whether a split has inner folders, other than one that only wraps it, as in train/train or train/images."""
+    return bool(split.folders.keys() - {split.path.name, "images"})
 
 
-def _check_not_grouped(classes: list[Path]) -> None:
+def _are_splits(names: Collection[str]) -> bool:
+    """Whether folders are named as splits. Among many others, bullet_train and test_tube are classes."""
+    training, held_out = set(filter(TRAINING.search, names)), set(filter(HELD_OUT.search, names))
+    if training and held_out - training:
+        are_exact = any(map(TRAINING.fullmatch, names)) and any(map(HELD_OUT.fullmatch, names))
+        return are_exact or len(training | held_out) > len(names) / 2
+    return len(names) > 1 and all(map(HELD_OUT.fullmatch, names))
+
+
+def _nested_among_flat(tree: ImageTree) -> list[str]:
+    """Return the folders that have all their images in inner folders, unless every folder does."""
+    nested = [name for name, folder in tree.folders.items() if not folder.has_own_images()]
+    return nested if len(nested) < len(tree.folders) else []
+
+
+def _check_not_grouped(tree: ImageTree) -> None:
     """Raise a ValueError if a folder seems to group classes, as in 2019/cat and 2020/cat, or val/cat beside cat."""
-    inside = {
-        class_folder.name: {inner.name for inner in _folders_with_images(class_folder)} for class_folder in classes
-    }
+    inside = {name: set(folder.folders) for name, folder in tree.folders.items()}
     for name, names in inside.items():
         if len(names & inside.keys()) > 1:
             raise ValueError(f"{name} lies among the classes, but has folders for them itself: move it elsewhere")
     first, *others = inside.values()
     if len(first) > 1 and others and all(names == first for names in others):
         raise ValueError(
-            f"it is not clear whether the classes are folders such as {classes[0].name} or those inside them, such as "
+            f"it is not clear whether the classes are folders such as {min(inside)} or those inside them, such as "
             f"{min(first)}. For the inner ones, give --data for each outer folder. Otherwise move the images up"
         )

@@ -21,7 +21,7 @@ from wavelet.jobs.data.names import (
     normalize,
 )
 from wavelet.jobs.data.splits import are_splits
-from wavelet.jobs.data.values import Record, as_number, has_roles, is_blank, spread
+from wavelet.jobs.data.values import Record, as_number, has_roles, is_blank, is_messages, spread
 
 _MAX_FIELDS = 30
 _MAX_DEPTH = 4
@@ -36,17 +36,43 @@ _Fields = dict[str, list[Any]]
 
 def show_and_offer(records: Sequence[Record], task: str | None, option: str = "") -> str:
     """Return the end of an error message: each field with a sample, and suggested options, prefixed by `option`."""
-    fields = _fields(records)
-    width = max(map(len, fields), default=0) + len("{}")
-    lines = [f"  {f'{{{path}}}':<{width}}  {_shortened(values[0])}" for path, values in fields.items()]
-    fewest = _MIN_SHARE_FILLED * len(spread(records))
-    usable = {path: values for path, values in fields.items() if len(values) >= fewest and _is_usable(path, values)}
+    usable = _usable_fields(records)
     offers = _offers(usable, task)
     remedy = ", or ".join(f"`{f'{option} {flags}'.strip()}` to {purpose}" for flags, purpose in offers)
     if f"{{{PLACEHOLDER}}}" in remedy:
         remedy += f". Write a field in place of each {PLACEHOLDER}"
     hint = "" if task in ("lm", "regression") else _hint_at_lists(usable)
-    return "\n".join(["These are its fields:", *lines, f"{hint}Say what to learn with templates, such as {remedy}"])
+    return f"{show_fields(records)}\n{hint}Say what to learn with templates, such as {remedy}"
+
+
+def offer_texts(records: Sequence[Record], *, needs_pair: bool) -> str:
+    """Return the end of an error message for data that needs no labels: its fields, and the options for its texts."""
+    texts = [path for path, values in _usable_fields(records).items() if kinds.are_texts(values)]
+    columns = Columns(PLACEHOLDER, PLACEHOLDER) if needs_pair else Columns(only(texts, names.TEXT_COLUMNS))
+    hint = f". Write a field in place of each {PLACEHOLDER}" if PLACEHOLDER in columns else ""
+    if len(records) == 1 and any(map(is_messages, records[0][1].values())):
+        hint += ". If a list holds the rows, name it with --rows-in"
+    return f"{show_fields(records)}\nGive `{columns.templates()}`{hint}"
+
+
+def show_fields(records: Sequence[Record]) -> str:
+    """Return the lines of an error message that show each field with a sample."""
+    fields = _fields(records)
+    width = max(map(len, fields), default=0) + len("{}")
+    lines = [f"  {f'{{{path}}}':<{width}}  {_shortened(values[0])}" for path, values in fields.items()]
+    return "\n".join(["These are its fields:", *lines])
+
+
+def possible_labels(records: Sequence[Record]) -> list[str]:
+    """Return the fields that could hold classes."""
+    return [path for path, values in _usable_fields(records).items() if _could_be_label(path, values)]
+
+
+def label_among(candidates: Sequence[str]) -> str:
+    """Return the field to offer as the label, or the placeholder if that is not certain."""
+    label = only(candidates, _LABEL_NAMES)
+    is_bookkeeping = names.BOOKKEEPING.fullmatch(normalize(label)) and not _is_named(label, _LABEL_NAMES)
+    return PLACEHOLDER if is_bookkeeping else label
 
 
 def only(candidates: Sequence[str], usual_names: Sequence[str] = ()) -> str:
@@ -94,8 +120,8 @@ def _predicting(texts: Sequence[str], labels: Sequence[str], *, is_sole: bool) -
 
     `is_sole` says that the data has only one possible target.
     """
-    label = only(labels, _LABEL_NAMES)
-    if not _is_named(label, _LABEL_NAMES) and (not is_sole or names.BOOKKEEPING.fullmatch(normalize(label))):
+    label = label_among(labels)
+    if not (is_sole or _is_named(label, _LABEL_NAMES)):
         label = PLACEHOLDER
     by_name = {normalize(path): path for path in texts}
     pairs = [(by_name[first], by_name[second]) for first, second in names.PAIRS if {first, second} <= by_name.keys()]
@@ -126,6 +152,11 @@ def _hint_at_lists(fields: _Fields) -> str:
         doubt = "" if as_number(label) is None else ", unless that is a decimal comma"
         return f"{{{path}}} seems to list several labels, as in {label!r}{doubt}. {forms.MULTI_LABEL}. "
     return ""
+
+
+def _usable_fields(records: Sequence[Record]) -> _Fields:
+    fields, fewest = _fields(records), _MIN_SHARE_FILLED * len(spread(records))
+    return {path: values for path, values in fields.items() if len(values) >= fewest and _is_usable(path, values)}
 
 
 def _fields(records: Sequence[Record]) -> _Fields:

@@ -59,6 +59,6 @@ def _texts_between(divider: re.Pattern[str], text: str, column: str) -> Iterator
         start = next_start
 
 
-def single_lines(lines: Sequence[str], column: str) -> Iterator[Record]:
-    """Return the lines that are not blank."""
-    return ((f"line {number}", {column: line}) for number, line in enumerate(lines, 1) if line.strip())
+def single_lines(lines: Sequence[str], column: str, *, keeps_blank: bool = False) -> Iterator[Record]:
+    """Return the lines, by default without the blank ones."""
+    return ((f"line {number}", {column: line}) for number, line in enumerate(lines, 1) if keeps_blank or line.strip())

@@ -16,10 +16,11 @@ from wavelet.jobs.data import decoding, forms, prose
 from wavelet.jobs.data.arrow import read_columnar
 from wavelet.jobs.data.names import PROMPT_COLUMNS, TEXT_COLUMNS, Columns, as_written, column_names
 from wavelet.jobs.data.sources import SUFFIXES, is_table, suffix_of
-from wavelet.jobs.data.tables import Wanted, table_records
+from wavelet.jobs.data.tables import NoHeader, Wanted, table_records
 from wavelet.jobs.data.values import Record, columns_of, is_messages, printable, spread
 from wavelet.jobs.data.wrapped import unwrap
 
+_COLUMNAR = (".parquet", ".arrow")
 _SPACE = re.compile(r"\s*")
 _INDENTED = re.compile(r"\{ *\n")
 """Matches the start of a pretty-printed JSON object, for which the parser's line number locates an error.
@@ -53,10 +54,12 @@ def read_files(files: Sequence[Path], wanted: Wanted) -> FileContents:
         ValueError: A file is malformed, or a limit is exceeded.
         OSError: A file cannot be read.
     """
-    if sum(file.stat().st_size for file in files) > decoding.MAX_FILE_BYTES:
+    in_memory = [file for file in files if not (wanted.images and suffix_of(file) in _COLUMNAR)]
+    if sum(file.stat().st_size for file in in_memory) > decoding.MAX_FILE_BYTES:
         raise decoding.too_large()
     contents = FileContents([], {}, {}, set())
     folder = os.path.commonpath([file.absolute().parent for file in files])
+    lines_by_file = {}
     for file in files:
         name = file.absolute().relative_to(folder) if len(files) > 1 else None
         try:
@@ -64,6 +67,8 @@ def read_files(files: Sequence[Path], wanted: Wanted) -> FileContents:
             if records and wanted.rows_in:
                 records = unwrap(records, wanted.rows_in)
                 _check_lengths(records)
+        except NoHeader as error:
+            raise (error.in_file(str(name)) if name else error) from None
         except ValueError as error:
             raise ValueError(f"{name}: {error}" if name else str(error)) from error
         if name:
@@ -75,6 +80,10 @@ def read_files(files: Sequence[Path], wanted: Wanted) -> FileContents:
         contents.records.extend(records)
         contents.class_names.update(class_names)
         contents.columns_by_file[file] = columns_of(records)
+        if name and not is_table(file) and contents.columns_by_file[file] == ["text"]:
+            lines_by_file[name] = records
+    if not wanted.whole_lines:
+        forms.check_not_parallel(lines_by_file)
     return contents
 
 
@@ -82,9 +91,9 @@ def _read_file(path: Path, wanted: Wanted, notes: set[str]) -> tuple[list[Record
     suffix = suffix_of(path)
     if wanted.paragraphs and is_table(path):
         raise ValueError("--paragraphs divides plain text, and this is a table: leave it out")
-    if path.suffix.lower() in (".parquet", ".arrow"):
-        return read_columnar(path)
-    if suffix not in SUFFIXES or suffix in (".parquet", ".arrow"):
+    if path.suffix.lower() in _COLUMNAR:
+        return read_columnar(path, wanted.images)
+    if suffix not in SUFFIXES or suffix in _COLUMNAR:
         raise ValueError("its format is not known: save it as .csv, .tsv, .jsonl, .json, .parquet or .txt")
     text = decoding.read_text(path, is_json="json" in suffix, wraps_rows=bool(wanted.rows_in))
     if not text or text.isspace():
@@ -92,7 +101,7 @@ def _read_file(path: Path, wanted: Wanted, notes: set[str]) -> tuple[list[Record
     if wanted.paragraphs:
         notes.add(prose.BY_PARAGRAPHS)
         return list(prose.paragraphs(text, wanted.columns.text or "text")), {}
-    lines = [] if "json" in suffix else list(io.StringIO(text))
+    lines = [] if "json" in suffix else list(io.StringIO(text.rstrip("\n") if wanted.keeps_blank_rows else text))
     if "json" in suffix or (suffix == ".txt" and _is_json(text, lines)):
         records = list(_json_records(text, wraps_rows=bool(wanted.rows_in)))
         return records if wanted.rows_in else _rows_of_frame(records), {}
@@ -102,7 +111,10 @@ def _read_file(path: Path, wanted: Wanted, notes: set[str]) -> tuple[list[Record
     rows = table_records(lines, suffix, wanted._replace(whole_lines=wanted.whole_lines or is_marked))
     if rows is None:
         column = wanted.columns.text or "text"
-        rows = prose.marked_texts(text, column) if is_marked else prose.single_lines(lines, column)
+        if is_marked:
+            rows = prose.marked_texts(text, column)
+        else:
+            rows = prose.single_lines(lines, column, keeps_blank=wanted.keeps_blank_rows)
         notes.add(prose.BY_MARKERS if is_marked else prose.note_on_lines(lines))
     return list(rows), {}
 

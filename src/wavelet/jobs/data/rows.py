@@ -45,8 +45,11 @@ class RowSelection:
         self.filtered: set[str] = set()
         self._source = source
 
-    def drop(self, condition: str, *, must_match: bool) -> None:
+    def drop(self, condition: str, *, must_match: bool, is_optional: bool = False) -> None:
         """Leave out the rows that meet a condition of ``--drop-rows``.
+
+        Args:
+            is_optional: Whether to pass over a condition that every row meets.
 
         Raises:
             ValueError: No row is left, or none matches although one must.
@@ -59,6 +62,8 @@ class RowSelection:
             for record, cell in zip(self.records, cells, strict=True)
             if value in (spelling(cell), spelling(record[1].get(column, cell)))  # "x" and "['x']" both match ['x']
         }
+        if is_optional and len(matching) == len(self.records):
+            return
         dropped = self._remove(lambda record: id(record) in matching, reason)
         if not self.records:
             raise ValueError(f"--drop-rows {condition} leaves no example: leave it out")

@@ -8,7 +8,7 @@ import os
 import re
 from collections.abc import Collection, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from wavelet._utils.text.terminal import quoted
 from wavelet._utils.text.warnings import DataWarning, warn
@@ -23,6 +23,30 @@ _NOT_DATA = re.compile(
 )
 """Hidden files, markers such as Spark's ``_SUCCESS``, descriptions of the data, and what Windows leaves in a folder."""
 _PROSE = (".txt", ".md")
+
+
+class SourceOption(NamedTuple):
+    """The command-line option that names some sources, and whether it asks for data that is not trained on."""
+
+    flag: str
+    is_held_out: bool
+
+
+TRAINING_DATA = SourceOption("--data", is_held_out=False)
+VALIDATION_DATA = SourceOption("--validation", is_held_out=True)
+EVALUATED_DATA = SourceOption("--data", is_held_out=True)
+
+
+class ValidationSplit(NamedTuple):
+    """A source with validation data, and the files in it that belong to other splits."""
+
+    source: Path
+    other_files: Sequence[Path] = ()
+
+
+def is_pattern(source: Path) -> bool:
+    """Whether a source has wildcards, and is not the name of a file or folder."""
+    return not source.exists() and glob.has_magic(str(source))
 
 
 def suffix_of(path: Path) -> str:
@@ -40,7 +64,9 @@ def is_beside_data(path: Path) -> bool:
     return bool(_NOT_DATA.fullmatch(path.name))
 
 
-def find_files(sources: Sequence[Path], *, option: str = "--data", without: Collection[Path] = ()) -> list[Path]:
+def find_files(
+    sources: Sequence[Path], *, option: SourceOption = TRAINING_DATA, without: Collection[Path] = ()
+) -> list[Path]:
     """Return the files of all `sources`. The files of each folder or pattern are sorted by name.
 
     Args:
@@ -60,6 +86,24 @@ def find_files(sources: Sequence[Path], *, option: str = "--data", without: Coll
     return files
 
 
+def validation_split(source: Path) -> ValidationSplit:
+    """Find a folder's validation split, or else its test split. A source without splits is taken whole."""
+    if not source.is_dir():
+        return ValidationSplit(source)
+    if splits := _for_validation(_listed(source / "dataset_dict.json", "splits")):
+        return ValidationSplit(source / splits[0] if len(splits) == 1 else source)
+    names = [str(file.relative_to(source)) for file in _walk(source) if suffix_of(file) in SUFFIXES]
+    chosen = set(_for_validation(names))
+    others = [name for name in names if name not in chosen]
+    has_splits = chosen and any(TRAINING.search(name.lower()) or HELD_OUT.search(name.lower()) for name in others)
+    return ValidationSplit(source, [source / name for name in others] if has_splits else ())
+
+
+def _for_validation(names: Sequence[str]) -> list[str]:
+    held_out = [name for name in names if HELD_OUT.search(name.lower()) and not TRAINING.search(name.lower())]
+    return [name for name in held_out if "test" not in name.lower()] or held_out
+
+
 def warn_of_unread_images(sources: Sequence[Path]) -> None:
     """Warn of the images in source folders from which only texts were read."""
     for folder in filter(Path.is_dir, sources):
@@ -69,17 +113,17 @@ def warn_of_unread_images(sources: Sequence[Path]) -> None:
             warn(printable(f"{folder}: left out {count}, which are images, first {images[0].name}."), DataWarning)
 
 
-def _in_source(source: Path, option: str, held_out: Collection[Path]) -> list[Path]:
+def _in_source(source: Path, option: SourceOption, held_out: Collection[Path]) -> list[Path]:
     if source.is_dir():
         return _in_folder(source, option, held_out)
-    if not source.exists() and re.search(r"[*?[]", str(source)):
+    if is_pattern(source):
         files = _of_known_formats(source, _matching(source, option, held_out))
         _warn_of_mixed_splits(source, files)
         return files
     return [source]
 
 
-def _matching(pattern: Path, option: str, held_out: Collection[Path]) -> list[Path]:
+def _matching(pattern: Path, option: SourceOption, held_out: Collection[Path]) -> list[Path]:
     files = []
     for path in sorted(map(Path, glob.glob(str(pattern), recursive=True))):  # noqa: PTH207  # it may be absolute
         if path.is_dir() and "**" not in pattern.parts:  # "**" already matches the folder's files
@@ -89,7 +133,7 @@ def _matching(pattern: Path, option: str, held_out: Collection[Path]) -> list[Pa
     return files
 
 
-def _in_folder(folder: Path, option: str, held_out: Collection[Path]) -> list[Path]:
+def _in_folder(folder: Path, option: SourceOption, held_out: Collection[Path]) -> list[Path]:
     if splits := _listed(folder / "dataset_dict.json", "splits"):
         return _in_folder(_only_split(folder, splits, option), option, held_out)
     if shards := _listed(folder / "state.json", "_data_files"):  # the other Arrow files there are caches
@@ -127,23 +171,23 @@ def _listed(file: Path, key: str) -> list[Any]:
         return []
 
 
-def _only_split(folder: Path, splits: Sequence[str], option: str) -> Path:
+def _only_split(folder: Path, splits: Sequence[str], option: SourceOption) -> Path:
     if len(splits) == 1:
         return folder / splits[0]
-    suited = (split for split in splits if bool(HELD_OUT.search(split)) == (option == "--validation"))
+    suited = (split for split in splits if bool(HELD_OUT.search(split)) == option.is_held_out)
     remedy = _flags(option, [folder / next(suited, splits[0])])
     raise ValueError(f"{folder}: it has the splits {', '.join(splits)}. Name one in its place, as in `{remedy}`.")
 
 
-def _check_one_split(folder: Path, files: Sequence[Path], option: str) -> None:
+def _check_one_split(folder: Path, files: Sequence[Path], option: SourceOption) -> None:
     training, held_out = list[Path](), list[Path]()
     for file in files:
         (held_out if HELD_OUT.search(str(file.relative_to(folder)).lower()) else training).append(file)
     if training and held_out:
         named = [file for file in training if TRAINING.search(str(file.relative_to(folder)).lower())]
-        remedy = _selecting(held_out if option == "--validation" else named or training, option)
-        if option == "--data" and len(held_out) == 1:
-            remedy += f" {_selecting(held_out, '--validation')}"
+        remedy = _selecting(held_out if option.is_held_out else named or training, option)
+        if not option.is_held_out and len(held_out) == 1:
+            remedy += f" {_selecting(held_out, VALIDATION_DATA)}"
         raise ValueError(
             f"{folder}: it has both training data and files such as {held_out[0].relative_to(folder)}, which seem to "
             f"be for evaluation. In place of the folder, give `{remedy}` for one kind, or "
@@ -163,7 +207,7 @@ def _warn_of_mixed_splits(pattern: Path, files: Sequence[Path]) -> None:
         warn(printable(message), DataWarning)
 
 
-def _check_one_format(folder: Path, files: Sequence[Path], option: str) -> None:
+def _check_one_format(folder: Path, files: Sequence[Path], option: SourceOption) -> None:
     """Raise a ValueError if a folder mixes formats, which are usually copies of the same examples, or notes."""
     suffixes = sorted({suffix_of(file) for file in files})
     if len(suffixes) > 1:
@@ -172,7 +216,7 @@ def _check_one_format(folder: Path, files: Sequence[Path], option: str) -> None:
         raise ValueError(f"{folder}: it has files of several formats. In place of the folder, give {remedies}.")
 
 
-def _selecting(files: Sequence[Path], option: str) -> str:
+def _selecting(files: Sequence[Path], option: SourceOption) -> str:
     """The options that name exactly these files: one pattern if there is such, and otherwise each file."""
     names = [str(file) for file in files]
     start, end = os.path.commonprefix(names), files[0].suffix  # noqa: RUF071  # a part of a name is wanted
@@ -182,5 +226,5 @@ def _selecting(files: Sequence[Path], option: str) -> str:
     return _flags(option, names)
 
 
-def _flags(option: str, paths: Sequence[Path | str]) -> str:
-    return " ".join(f"{option} {quoted(str(path))}" for path in paths)
+def _flags(option: SourceOption, paths: Sequence[Path | str]) -> str:
+    return " ".join(f"{option.flag} {quoted(str(path))}" for path in paths)

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.data import names, tagged
 from wavelet.jobs.data.image_files import is_image
+from wavelet.jobs.data.image_store import ImageStore
 from wavelet.jobs.data.names import Columns, column_name, column_names, normalize
 from wavelet.jobs.data.offers import show_and_offer
 from wavelet.jobs.data.values import Record, as_number, printable, spread
@@ -21,6 +22,26 @@ _MAX_HEADER_LENGTH = 2**18
 _MAX_NAME_LENGTH = 24  # a longer cell in the first line is more likely a text than a column's name
 
 
+class NoHeader(ValueError):
+    """A table has no recognized header. The message has offers for training on texts.
+
+    Attributes:
+        problem: The start of the message, for a reader that makes other offers.
+        records: A sample of the rows, by the names or numbers that an offer should use.
+    """
+
+    def __init__(self, problem: str, records: list[Record], remedy: str) -> None:
+        super().__init__(problem, records, remedy)
+        self.problem, self.records, self._remedy = problem, records, remedy
+
+    def __str__(self) -> str:
+        return f"{self.problem}. {self._remedy}"
+
+    def in_file(self, name: str) -> NoHeader:
+        """Return the same error with the name of its file."""
+        return NoHeader(f"{name}: {self.problem}", self.records, self._remedy)
+
+
 class Wanted(NamedTuple):
     """What the command-line options say about a file's columns and layout.
 
@@ -30,6 +51,8 @@ class Wanted(NamedTuple):
         whole_lines: Whether a text file is prose even if its lines look like a table's.
         rows_in: Where the rows are inside a JSON object.
         paragraphs: Whether blank lines divide a text file into examples.
+        images: The store for images inside the files, or None unless the model is known to take images.
+        keeps_blank_rows: Whether an empty row is a record, so that predictions line up with their inputs.
     """
 
     columns: Columns
@@ -37,6 +60,12 @@ class Wanted(NamedTuple):
     whole_lines: bool
     rows_in: RowsIn | None = None
     paragraphs: bool = False
+    images: ImageStore | None = None
+    keeps_blank_rows: bool = False
+
+    def of_images(self) -> Wanted:
+        """Return the same for a model that takes images."""
+        return self._replace(images=ImageStore())
 
     def groups(self) -> list[Sequence[str]]:
         """Return groups of alternative column names. A header must have one name from each group."""
@@ -54,9 +83,13 @@ def table_records(lines: Sequence[str], suffix: str, wanted: Wanted) -> Iterator
     filled = [line for line in lines if line.strip()]
     has_tabs = sum("\t" in line.strip() for line in filled) >= tagged.MOST_LINES * len(filled)
     if header := _known_header(lines, wanted, is_table=is_table, has_tabs=has_tabs):
-        return _records(lines, *header, has_header=True)
+        if wanted.keeps_blank_rows and "".join(lines[: header[0]]).strip():
+            warn(f"Line {header[0] + 1} is taken for the header, and the lines above it are left out.", DataWarning)
+        return _records(lines, *header, wanted, has_header=True)
+    if wanted.images and (listed := _image_list(lines, wanted)):
+        return listed
 
-    if suffix != ".md" and not (is_numbered or wanted.whole_lines):
+    if suffix != ".md" and not (is_numbered or wanted.whole_lines or wanted.images):
         tagged.check_words_have_no_tags(lines, could_be_prose=not is_table)
     may_have_labels = suffix == ".txt" and not has_tabs and (is_numbered or not wanted.whole_lines)
     labelled = tagged.pattern_of_labels(filled) if may_have_labels else None
@@ -67,31 +100,51 @@ def table_records(lines: Sequence[str], suffix: str, wanted: Wanted) -> Iterator
     rows = [[cell.strip() for cell in _cells(line, delimiter)] for line in spread(filled)]
     has_commas_of_prose = labelled not in tagged.DELIMITED and delimiter == "," and not re.search(r",\S", filled[0])
     if labelled and (has_commas_of_prose or not _is_regular(rows)):  # its texts hold the delimiter without quotes
-        if is_numbered:
+        if is_numbered or wanted.images:
             return tagged.labelled_lines(lines, labelled)
         raise tagged.has_labels(lines, labelled)
     first_rows = [[cell.strip() for cell in _cells(line, delimiter)] for line in filled[:_HEADER_SEARCH_LINES]]
     if is_numbered:
         numbers = [cell for cell in rows[0] if cell]  # pandas writes 0, 1 and so on for columns without names
         counts = len(numbers) > 1 and any(numbers == [str(n + base) for n in range(len(numbers))] for base in (0, 1))
-        records = _records(lines, start, delimiter, has_header=counts)
+        records = _records(lines, start, delimiter, wanted, has_header=counts)
         if _begins_with_header(first_rows):
             next(records)
             warn(printable(f"The line {filled[0].strip()[:80]!r} is taken for a header, and left out."), DataWarning)
         return records
     if _begins_with_header(first_rows):
-        return _records(lines, start, delimiter, has_header=True)
+        return _records(lines, start, delimiter, wanted, has_header=True)
     missing = " and ".join(group[-1] for group in groups)
     problem = f"no header has the columns {missing}" if groups else "the names of its columns are not recognized"
     if not is_table:
         problem = f"its lines {'have tabs' if has_tabs else 'seem to have labels'}, but {problem}"
-    raise ValueError(_no_header(rows, problem, could_be_prose=not is_table))
+    raise _no_header(rows, problem, could_be_prose=not is_table)
+
+
+def _image_list(lines: Sequence[str], wanted: Wanted) -> Iterator[Record] | None:
+    """Read lines such as ``cat/1.jpg 0``, or a table whose first line has no image and whose second line has one."""
+    filled = {number: line.strip() for number, line in enumerate(lines, 1) if line.strip()}
+    first_lines = list(filled.values())[:_HEADER_SEARCH_LINES]
+    delimiter = _delimiter(first_lines)
+    rows = [_cells(line, delimiter) for line in first_lines]
+    if (
+        len(rows) > 1
+        and not wanted.is_numbered()
+        and any(map(is_image, rows[1]))
+        and not any(map(_is_no_name, rows[0]))
+    ):
+        is_name = not any("." in cell for cell in rows[0])  # Otherwise it may be a file in an unknown format.
+        return _records(lines, min(filled) - 1, delimiter, wanted, has_header=True) if is_name else None
+    words = {number: line.rsplit(maxsplit=1) for number, line in filled.items()}
+    if len(rows[0]) == 1 and all(len(pair) == 2 and is_image(pair[0]) for pair in words.values()):
+        return ((f"line {number}", {"1": image, "2": label}) for number, (image, label) in words.items())
+    return None
 
 
 def _known_header(lines: Sequence[str], wanted: Wanted, *, is_table: bool, has_tabs: bool) -> tuple[int, str] | None:
     """The index and delimiter of a line that has the wanted columns, or recognized ones."""
     asked, groups, is_numbered = wanted.columns, wanted.groups(), wanted.is_numbered()
-    if wanted.of_templates and not is_numbered:
+    if (wanted.of_templates or (wanted.images and groups)) and not is_numbered:
         is_enough = is_table or has_tabs or len(groups) > 1
         headers: Iterable[Sequence[Sequence[str]]] = [groups] if is_enough else []
     else:
@@ -170,8 +223,8 @@ def _delimiter(lines: Sequence[str]) -> str:
     return max("\t;|,", key=agreement)  # in a tie, commas are the likeliest to be part of the text
 
 
-def _no_header(rows: Sequence[Sequence[str]], problem: str, *, could_be_prose: bool) -> str:
-    """Return the error message for a table without a recognized header.
+def _no_header(rows: Sequence[Sequence[str]], problem: str, *, could_be_prose: bool) -> NoHeader:
+    """Return the error for a table without a recognized header.
 
     It suggests the first row as the header if that is plausible, and the columns' numbers in any case.
     """
@@ -180,14 +233,15 @@ def _no_header(rows: Sequence[Sequence[str]], problem: str, *, could_be_prose: b
     is_like_data = any(cell == row[index] for row in body for index, cell in enumerate(first) if cell)
     prose = f". {tagged.OR_WHOLE_LINES}" if could_be_prose else ""
     task = "classification" if could_be_prose else None
-    if not body or is_like_data or any(len(cell) > _MAX_NAME_LENGTH or as_number(cell) is not None for cell in first):
-        return f"{problem}, so add a header or use the columns' numbers. {show_and_offer(numbered, task)}{prose}"
+    if not body or is_like_data or any(len(cell) > _MAX_NAME_LENGTH or _is_no_name(cell) for cell in first):
+        problem += ", so add a header or use the columns' numbers"
+        return NoHeader(problem, numbered, f"{show_and_offer(numbered, task)}{prose}")
     named = [("", {column_name(name): cell for name, cell in zip(first, row, strict=True) if name}) for row in body]
     by_numbers = "If the first line is no header, use the columns' numbers, such as {1}"
-    return f"{problem}. {show_and_offer(named, task)}. {by_numbers}{prose}"
+    return NoHeader(problem, named, f"{show_and_offer(named, task)}. {by_numbers}{prose}")
 
 
-def _records(lines: Sequence[str], start: int, delimiter: str, *, has_header: bool) -> Iterator[Record]:
+def _records(lines: Sequence[str], start: int, delimiter: str, wanted: Wanted, *, has_header: bool) -> Iterator[Record]:
     rows = _rows(lines, start, delimiter)
     if has_header:
         header = column_names(next(rows)[1], f"line {start + 1}")
@@ -196,7 +250,8 @@ def _records(lines: Sequence[str], start: int, delimiter: str, *, has_header: bo
     width = max(index for index, name in enumerate(header, 1) if name)
     for number, cells in rows:
         is_header = has_header and width > 1 and normalize(cells[0] if cells else "") == header[0]
-        if not "".join(cells).strip() or (is_header and list(map(normalize, cells)) == header):
+        is_row = bool("".join(cells).strip()) or (wanted.keeps_blank_rows and (width == 1 or len(cells) > 1))
+        if not is_row or (is_header and list(map(normalize, cells)) == header):
             continue
         if "".join(cells[width:]).strip():
             raise ValueError(

@@ -91,6 +91,11 @@ class Template:
                 DataWarning,
             )
 
+    def text_of(self, record: Record) -> str:
+        """Return the template's text for one record, which stays as it is."""
+        place, values = record
+        return str(self._render({field.written: _follow(values, field.steps) for field in self._fields}, place))
+
     def _part(self, piece: str) -> str | _Field:
         if piece in _ESCAPES:
             return _ESCAPES[piece]

@@ -41,6 +41,7 @@ _OPTIONS = {
     "system": _template("The system prompt."),
     "text": _template("The text to classify, to score, or to learn whole."),
     "pair": _template("A second text beside the first."),
+    "image": _template('The path of each image in a table, such as "train/{id}.jpg".'),
     "label": _template("The class or the score."),
     "task": Annotated[str | None, _option(help="classification, regression or lm.", show_default="by the columns")],
     "text_column": Annotated[
@@ -120,7 +121,7 @@ def read_and_show_data(job: str) -> TrainingData | None:
     if settings is None or not is_model(job, settings):
         return None
     with refusing(ValueError):
-        data = settings.read_data()
+        data = settings.read_data(job)
     tell("\n".join(data.summary()))
     return data
 

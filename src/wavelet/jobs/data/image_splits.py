@@ -1,0 +1,53 @@
+"""Guards against training on the test images that a table lists by paths such as ``test/1.jpg``.
+
+The name of that folder becomes a column, so ``--drop-rows`` and ``--ignore-column`` settle the matter as they do for a
+column of splits.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+
+from wavelet._utils.text.warnings import DataWarning, warn
+from wavelet.jobs.data.image_tables import are_embedded, listed_paths
+from wavelet.jobs.data.names import HELD_OUT, TRAINING
+from wavelet.jobs.data.rows import RowSelection, dropping
+from wavelet.jobs.data.values import Record, filled, printable, strings_in
+
+SPLIT_FOLDER = "split_folder"
+
+
+def add_split_folders(records: Sequence[Record], image_column: str, label_column: str) -> None:
+    """Give each record the column `SPLIT_FOLDER`, with the folder in its image's path that is named as a split."""
+    if are_embedded(filled(records, image_column)):
+        return
+    folders = [[part.lower() for part in path.parent.parts] for path in listed_paths(records, image_column)]
+    num_shared = len(os.path.commonprefix(folders))  # noqa: RUF071  # A shared start such as /home/dev means nothing.
+    splits = []
+    for parts, label in zip(folders, strings_in(records, label_column), strict=True):
+        own = (part for part in parts[num_shared:] or parts[-1:] if part != label.lower())
+        splits.append(next((part for part in own if TRAINING.search(part) or HELD_OUT.search(part)), ""))
+    # Among many other folders, test_tube is a class.
+    is_divided = len(set(splits)) > 1 and sum(map(bool, splits)) > len(splits) / 2
+    for (_, values), split in zip(records, splits, strict=True):
+        is_exact = TRAINING.fullmatch(split) or HELD_OUT.fullmatch(split)
+        values.setdefault(SPLIT_FOLDER, split if is_divided or is_exact else "")
+
+
+def check_split_folders(rows: RowSelection, source: str, *, is_chosen: bool) -> None:
+    """Raise a ValueError if some of the images lie in folders for evaluation.
+
+    It only warns if all of them do, or if `is_chosen` says that an option has already chosen among the splits.
+    """
+    splits = list(dict.fromkeys(str(values.get(SPLIT_FOLDER, "")) for _, values in rows.records))
+    held_out = [split for split in splits if HELD_OUT.search(split) and not TRAINING.search(split)]
+    if not held_out:
+        return
+    finding = f"it lists images in folders that seem to be for evaluation ({', '.join(held_out)})"
+    ignoring = f"--ignore-column {SPLIT_FOLDER}"
+    if is_chosen or held_out == splits:
+        warn(printable(f"{source}: {finding}, and they are trained on. `{ignoring}` accepts that."), DataWarning)
+        return
+    remedy = " ".join(dropping(SPLIT_FOLDER, split) for split in held_out)
+    raise ValueError(f"{finding}. Give `{remedy}` to leave them out, or `{ignoring}` to train on all rows")
