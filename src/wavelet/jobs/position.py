@@ -124,6 +124,11 @@ class LoaderPosition(Iterator[Batch], Generic[Batch]):
         self.epoch, self.num_batches = state["epoch"], state["num_batches"]
         self._pass = None
 
+    def expect_changed_batches(self) -> None:
+        """Do not compare the replayed batches with the loaded position's, since the caller knows why they differ."""
+        if self._loaded is not None:
+            self._loaded = {**self._loaded, "first": None}
+
     def _arrive(self) -> None:
         """Advance the loader to the position from `load_state_dict`, if that is still pending."""
         if self._loaded is not None:

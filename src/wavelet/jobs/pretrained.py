@@ -7,7 +7,7 @@ import functools
 import json
 import math
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +25,8 @@ from wavelet.jobs.hub import ModelUnavailable as ModelUnavailable  # noqa: PLC04
 from wavelet.jobs.hub import from_pretrained, quiet_transformers, require
 from wavelet.jobs.job import Evaluation, Job, evaluate, set_seeds
 from wavelet.jobs.lora import with_lora as with_lora  # noqa: PLC0414  # likewise
+from wavelet.jobs.pixels import PixelReader
+from wavelet.jobs.reading_record import ReadingRecord
 from wavelet.jobs.settings import FineTuning as FineTuning  # noqa: PLC0414  # released under this path too
 from wavelet.jobs.settings import TrainingData, held_out_from
 from wavelet.jobs.summary import part_lines
@@ -49,6 +51,8 @@ class PretrainedJob(Job):
         has_answers: Whether the loss covers only answers.
         has_pairs: Whether the model reads pairs of texts.
         frozen_at_random: The names of the frozen, randomly initialized parameters, which a saved adapter would lack.
+        pixel_reader: What turns the images of the loaders into tensors.
+        reading: How the data was read. It is saved with the model's order of classes and the decoding in use.
     """
 
     tokenizer: Any = None
@@ -59,6 +63,8 @@ class PretrainedJob(Job):
     has_answers: bool = False
     has_pairs: bool = False
     frozen_at_random: Sequence[str] = ()
+    pixel_reader: PixelReader | None = None
+    reading: ReadingRecord | None = None
 
     @property
     def classes(self) -> list[str]:
@@ -82,6 +88,7 @@ class PretrainedJob(Job):
                 model = copy.deepcopy(model).merge_and_unload()
             model.save_pretrained(folder)
             self._save_processor(folder)
+        self._save_reading(folder)
 
     def save_adapter(self, folder: Path) -> None:
         """Write the LoRA adapters, a new head and the tokenizer, without the pretrained weights."""
@@ -89,9 +96,15 @@ class PretrainedJob(Job):
         with quiet_transformers():
             model.save_pretrained(folder, save_embedding_layers=False)  # to decide that, PEFT would ask the hub
             self._save_processor(folder)
+        self._save_reading(folder)
         if model.config.problem_type:
             classes = [name for _, name in sorted(model.config.id2label.items())]
             (folder / CLASSES_FILE).write_text(json.dumps(classes, indent=1) + "\n", encoding="utf-8")
+
+    def _save_reading(self, folder: Path) -> None:
+        if self.reading is not None:
+            decoding = self.pixel_reader.decoding if self.pixel_reader else None
+            replace(self.reading, classes=self.classes, decoding=decoding).save(folder)
 
     def _save_processor(self, folder: Path) -> None:
         if self.image_processor is not None:
@@ -162,6 +175,7 @@ def text_job(
         has_answers=bool(examples.chats),
         has_pairs=bool(examples.pairs),
         frozen_at_random=_frozen_among(missing_keys, model),
+        reading=ReadingRecord.of(data, settings, int(tokenizer.model_max_length)),
     )
 
 
@@ -270,7 +284,7 @@ def _check_task(source: str, config: Any, examples: Examples) -> None:
     if classifies_images and type(config) not in transformers.MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING:
         raise ValueError(
             f"{source} classifies images, and the data is for {examples.form}: give a folder of images for each "
-            "class, or a table of their file names and labels without --text."
+            "class, or a table of their file names and labels with --image."
         )
     if examples.task != "lm":
         if type(config) not in transformers.MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING:

@@ -11,7 +11,10 @@ from safetensors.torch import load_file
 from sklearn.datasets import load_digits
 from sklearn.metrics import accuracy_score, f1_score
 
-from wavelet.jobs import FineTuning, images, load
+from wavelet.checkpoints import Checkpoints
+from wavelet.jobs import FineTuning, load
+from wavelet.jobs.data.image_files import ImageDecoding, open_image
+from wavelet.jobs.reading_record import ReadingRecord
 from wavelet.tools.cli.app import run
 
 NAMES = "zero", "one", "two"
@@ -68,8 +71,8 @@ def test_the_losses_are_the_plain_loops_and_a_resumed_run_has_the_same_weights()
 
 
 def test_only_the_images_of_a_batch_are_read(monkeypatch):
-    opened, open_image = [], images.open_image
-    monkeypatch.setattr(images, "open_image", lambda path: opened.append(path) or open_image(path))
+    opened = []
+    monkeypatch.setattr("wavelet.jobs.pixels.open_image", lambda path, _: opened.append(path) or open_image(path))
     job = load("resnet", batch_size=4, fine_tuning=FineTuning("digits"))
     assert next(iter(job.loader))["pixel_values"].shape == (4, 3, 32, 32)
     assert len(opened) == 4
@@ -91,3 +94,25 @@ def test_a_processor_that_leaves_the_sizes_is_refused(capsys):
     Path("resnet/preprocessor_config.json").write_text(json.dumps(processor))
     assert run(["train", "resnet", "--data", "digits"]) == 2
     assert "leaves images in different sizes" in capsys.readouterr().err
+
+
+def test_a_run_of_release_0_6_resumes_with_its_own_pixels(monkeypatch):
+    for path in Path("digits").glob("*/one/*"):
+        Image.new("I;16", (8, 8), 4000).save(path)
+    train("--steps 1 --output new")
+    assert ReadingRecord.load("new").decoding == ImageDecoding(0, 4095, 512)
+
+    save = Checkpoints.save
+
+    def save_as_released(checkpoints, step, **parts):
+        del parts["run"]["image decoding"]
+        return save(checkpoints, step, **parts)
+
+    with monkeypatch.context() as patch:
+        patch.setattr("wavelet.jobs.pixels.open_image", lambda path, _: open_image(path))
+        patch.setattr(Checkpoints, "save", save_as_released)
+        whole = train("--steps 3")
+        train("--steps 1 --save run")
+    train("--steps 2 --save run --resume auto")
+    assert train("--steps 3 --save run --resume auto --output resumed")["losses"] == whole["losses"][2:]
+    assert ReadingRecord.load("resumed").decoding == ImageDecoding()

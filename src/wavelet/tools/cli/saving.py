@@ -9,15 +9,23 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
+from wavelet._utils.text.warnings import CheckpointWarning, warn
 from wavelet.checkpoints import CheckpointError, Checkpoints
 from wavelet.jobs import Job
+from wavelet.jobs.data.image_files import ImageDecoding
 from wavelet.jobs.loops import WavesLoop
 from wavelet.jobs.position import LoaderPosition
+from wavelet.jobs.pretrained import PretrainedJob
 from wavelet.tools.cli.options import FINE_TUNING, CommandError, refusing
 from wavelet.tools.cli.ranks import speaker
 from wavelet.tools.cli.signals import StopSignal, Terminated
+from wavelet.tools.report.progress import tell
 
 _HOW_TO_RESUME = "To continue, repeat the command with --resume auto"
+_CHANGED_CHOICES_WARNING = (
+    "the saved run wrote a second letter before choices that have their own, and this release does not. The run goes "
+    "on with the same examples in the new form. To train on one form only, start afresh."
+)
 
 
 class Saver:
@@ -76,6 +84,7 @@ class Saver:
         self._saved: int | None = None
         self._end: int | None = None  # the last step of any rank, if the ranks' loaders differ in length
         self._stop = stop
+        self._pixel_reader = job.pixel_reader if isinstance(job, PretrainedJob) else None
 
     def begin(self, resume: int | str, *, force: bool) -> bool:
         """Resume from a checkpoint or start afresh, and return whether a checkpoint was loaded.
@@ -104,6 +113,7 @@ class Saver:
             for parts in ({}, {"engine": self._loop.engine, "batches": self.position}):  # validate, then restore
                 found = self._checkpoints.load(resume if isinstance(resume, int) else None, **parts)
                 self._check(found.step, found.values.get("run", {}))
+            self._resume_reading(found.values.get("run", {}))
             self.num_batches = self._saved = found.step
             return True
 
@@ -169,8 +179,24 @@ class Saver:
         self._loop.submit()
         engine = self._loop.engine
         run = {**self._run, "waves": engine.waves, "update": engine.update}
+        if self._pixel_reader:
+            run["image decoding"] = self._pixel_reader.decoding._asdict()
         self._checkpoints.save(self.num_batches, engine=engine, batches=self.position, run=run)
         self._saved = self.num_batches
+
+    def _resume_reading(self, saved: dict[str, Any]) -> None:
+        """Keep the saved run's pixels, and say where this release reads the same data in another way."""
+        if saved.get("data") not in (None, self._run["data"]):  # It has matched the fingerprint of an earlier release.
+            self.position.expect_changed_batches()
+            warn(_CHANGED_CHOICES_WARNING, CheckpointWarning)
+        decoding = ImageDecoding(**saved.get("image decoding", {}))
+        if self._pixel_reader and self._pixel_reader.decoding != decoding:
+            self._pixel_reader.decoding = decoding
+            size = f"at {decoding.draft_size} pixels or more" if decoding.draft_size else "in full"
+            tell(
+                f"As in the saved run, JPEGs are decoded {size}, and images of more than 8 bits are scaled from the "
+                f"levels {decoding.black_level:,} to {decoding.white_level:,}."
+            )
 
     def _has_same_data(self, fingerprint: str | None) -> bool:
         if fingerprint in (None, self._run["data"]):  # earlier releases have not stored it
