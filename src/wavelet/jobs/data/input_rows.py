@@ -1,0 +1,161 @@
+"""Turns each row of a file without labels into one input of a model."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from wavelet._utils.text.warnings import DataWarning, warn
+from wavelet.jobs.data import image_tables, names
+from wavelet.jobs.data.decoding import read_text
+from wavelet.jobs.data.examples import DataRequest
+from wavelet.jobs.data.image_files import ImageSource
+from wavelet.jobs.data.image_offers import offer_images
+from wavelet.jobs.data.names import Columns
+from wavelet.jobs.data.offers import offer_texts
+from wavelet.jobs.data.records import FileContents, read_files
+from wavelet.jobs.data.sources import is_table
+from wavelet.jobs.data.tables import NoHeader
+from wavelet.jobs.data.templates import UnknownField
+from wavelet.jobs.data.values import Record, columns_of, filled, is_blank, printable, string_at
+
+_ID_NAME = re.compile(r"(.*_)?(id|idx|uid|uuid|guid)|index")
+
+
+class InputRow(NamedTuple):
+    """One input of a model: a text, a pair of texts, or an image.
+
+    Args:
+        name: The path of the input's own file, or its place in a table, such as ``line 3 of test.csv``.
+        id: The row's value in the table's column of ids, if there is one.
+    """
+
+    name: str
+    id: str | None = None
+    text: str | None = None
+    pair: str | None = None
+    image: ImageSource | None = None
+
+
+class InputReader:
+    """Reads the inputs of files.
+
+    Args:
+        trained_on: The columns of the training data, which are preferred to other usual names.
+        is_text_named: Whether the user has named the text or image for this data, and not only for training.
+    """
+
+    def __init__(self, request: DataRequest, *, trained_on: Columns, is_text_named: bool) -> None:
+        self._request, self._trained_on, self._is_text_named = request, trained_on, is_text_named
+        self._wanted = request.wanted()._replace(whole_lines=True, keeps_blank_rows=not request.for_images)
+        self._needs_pair = bool(trained_on.pair or request.asked.pair)
+
+    def read(self, file: Path) -> list[InputRow]:
+        """Return the input of each row or line, or raise a ValueError that names the file."""
+        wanted = self._wanted
+        if wanted.is_numbered() and not (is_table(file) or self._is_text_named or self._needs_pair):
+            wanted = wanted._replace(columns=Columns(), of_templates=())  # A comma in a line must not cut it short.
+        try:
+            contents = read_files([file], wanted)
+            return self._rows(contents, file) if contents.records else []
+        except NoHeader as error:
+            raise ValueError(f"{file}: {error.problem}. {self._offer(error.records, file)}.") from error
+        except ValueError as error:
+            raise ValueError(f"{file}: {error}.") from error
+
+    def read_whole(self, file: Path) -> InputRow:
+        """Return a text file as one input, or raise a ValueError that names it."""
+        try:
+            return InputRow(str(file), text=_cell(("", {"text": read_text(file, is_json=False)}), "text"))
+        except ValueError as error:
+            raise ValueError(f"{file}: {error}.") from error
+
+    def _rows(self, contents: FileContents, file: Path) -> list[InputRow]:
+        selection = self._request.select(contents.records)
+        for reason, count in selection.left_out.items():
+            warn(printable(f"{file}: left out {count:,} rows {reason}."), DataWarning)
+        records, id_column = selection.records, _id_column(selection.records)
+        is_plain_text = bool(contents.notes)
+        columns = self._of_lines(records, file) if is_plain_text else self._of_table(records, contents, file)
+        assert columns.text is not None
+        ids = [_cell(record, id_column) for record in records]
+        if not self._request.for_images:
+            return [
+                InputRow(f"{record[0]} of {file}", row_id, _cell(record, columns.text), _cell(record, columns.pair))
+                for record, row_id in zip(records, ids, strict=True)
+            ]
+        if lacking := [place for place, values in records if is_blank(values.get(columns.text))]:
+            raise ValueError(f"{lacking[0]} has no image in {columns.text}: fill it in, or remove the row")
+        images = image_tables.images_in(records, columns.text, [file])
+        if not self._is_text_named:
+            image_tables.warn_of_namesakes(images, columns.text, file)
+        return [InputRow(str(image), row_id, image=image) for image, row_id in zip(images, ids, strict=True)]
+
+    def _of_lines(self, records: Sequence[Record], file: Path) -> Columns:
+        """Return the only column of plain text. Its lines are finished inputs, so no recorded template applies."""
+        if self._needs_pair:
+            raise ValueError("the model takes pairs, and this is plain text: give a table with a column for each text")
+        (column,) = columns_of(records)
+        if sum("\t" in line.strip() for line in filled(records, column)) > len(records) / 2:
+            message = f"{file}: each whole line is one input, although it has tabs. Save a table as .tsv."
+            warn(printable(message), DataWarning)
+        if self._is_text_named and self._request.templates:
+            (template,) = self._request.templates
+            template.fill(records, {}, str(file))
+            return Columns(template.name)
+        return Columns(column)
+
+    def _of_table(self, records: Sequence[Record], contents: FileContents, file: Path) -> Columns:
+        request = self._request.with_fields_as_templates(columns_of(records))
+        try:
+            for template in request.templates:
+                template.fill(records, contents.class_names, str(file))
+        except UnknownField as error:
+            raise ValueError(f"{error}. {self._offer(records, file)}") from None
+        present = [name for name in columns_of(records) if name not in request.ignored]
+        if request.for_images:
+            return image_tables.choose_image_columns(records, present, request.asked, file, is_labelled=False)
+        asked = request.asked
+        if asked.pair and self._trained_on.text and not self._trained_on.pair:
+            raise ValueError("the model was trained on single texts: leave out the option for a pair")
+        columns = asked if asked.text else self._recognized(present)
+        columns = columns._replace(pair=asked.pair or columns.pair)
+        if unknown := [name for name in columns.names() if name not in present]:
+            raise ValueError(f"no column is named {unknown[0]}. {self._offer(records, file)}")
+        if not columns.text or (self._needs_pair and not columns.pair):
+            raise ValueError(f"the names of its columns do not say what the model reads. {self._offer(records, file)}")
+        return columns
+
+    def _recognized(self, present: Sequence[str]) -> Columns:
+        if self._trained_on.text and set(self._trained_on.names()) <= set(present):
+            return self._trained_on
+        pairs = [
+            pair for pair in names.PAIRS if set(pair) <= set(present) and ("text" in pair or "text" not in present)
+        ]
+        if pairs and (self._needs_pair or not self._trained_on.text):
+            return Columns(*pairs[0])
+        texts = ["text"] if "text" in present else [name for name in present if name in names.TEXT_COLUMNS]
+        return Columns(texts[0]) if len(texts) == 1 else Columns()
+
+    def _offer(self, records: Sequence[Record], file: Path) -> str:
+        if self._request.for_images:
+            return offer_images(records, file, needs_label=False)
+        return offer_texts(records, needs_pair=self._needs_pair)
+
+
+def _id_column(records: Sequence[Record]) -> str | None:
+    """Return the column named id, or else the first with a similar name that has another value in each row."""
+    columns = [name for name in columns_of(records) if _ID_NAME.fullmatch(name)]
+    for name in sorted(columns, key=lambda name: name != "id"):
+        ids = filled(records, name)
+        if all(isinstance(value, str | int) for value in ids) and (name == "id" or len(set(ids)) == len(records)):
+            return name
+    return None
+
+
+def _cell(record: Record, column: str | None) -> str | None:
+    if column is None:
+        return None
+    return "" if is_blank(record[1].get(column)) else string_at(record, column).strip()

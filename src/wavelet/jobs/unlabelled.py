@@ -1,0 +1,116 @@
+"""Reads the texts, pairs or images for which a saved model is to predict, in the order of the input."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from wavelet._utils.phases import Phase, in_phase
+from wavelet._utils.text.warnings import DataWarning, warn
+from wavelet.jobs.data.examples import DataRequest
+from wavelet.jobs.data.image_checks import cause_of, check_images, out_of_memory
+from wavelet.jobs.data.image_files import FULL_DECODING, ImageDecoding, open_image
+from wavelet.jobs.data.image_sources import find_tables
+from wavelet.jobs.data.image_tree import ImageTree
+from wavelet.jobs.data.input_rows import InputReader, InputRow
+from wavelet.jobs.data.names import Columns
+from wavelet.jobs.data.sources import EVALUATED_DATA, find_files, suffix_of, warn_of_unread_images
+from wavelet.jobs.data.values import printable
+from wavelet.jobs.data.wrapped import RowsIn
+from wavelet.jobs.datafile import reporting_errors
+from wavelet.jobs.reading_record import ReadingRecord, roles_named_by
+from wavelet.jobs.settings import FineTuning
+
+if TYPE_CHECKING:
+    from PIL.Image import Image
+
+
+@dataclass(frozen=True)
+class UnlabelledData:
+    """The inputs in their order, and the model's decoding. No image has been opened yet."""
+
+    rows: list[InputRow]
+    decoding: ImageDecoding
+
+    def check_images(self) -> tuple[str, ...]:
+        """Decode each image once, with the errors and warnings of training, and return the notes on conversions."""
+        images = [row.image for row in self.rows if row.image is not None]
+        with reporting_errors("the images"):
+            return check_images(images, self.decoding).notes if images else ()
+
+    def open_image(self, row: InputRow) -> Image:
+        """Decode a row's image as the training images were decoded, or raise a ValueError that names it."""
+        assert row.image is not None
+        try:
+            return open_image(row.image, self.decoding)
+        except MemoryError:
+            raise ValueError(printable(out_of_memory(row.image))) from None
+        except Exception as error:  # Pillow's decoders raise errors of many kinds
+            raise ValueError(printable(f"{row.image}: {cause_of(error)}. Replace or remove it.")) from error
+
+
+@in_phase(Phase.READING)
+def read_unlabelled(given: FineTuning, record: ReadingRecord) -> UnlabelledData:
+    """Read the data in `given`, whose options override the record's. Labels and recorded ``--drop-rows`` are ignored.
+
+    A row with an empty text is kept, with a warning. A folder gives its images at any depth, sorted by name.
+
+    Raises:
+        ValueError: The data is unreadable, ambiguous or empty.
+    """
+    if record.task == "lm":
+        raise ValueError("A language model predicts no labels: give a model for classification or regression.")
+    sources = given.sources()
+    settings = replace(record.applied_to(given), label=None, label_column=None, drop_rows=given.drop_rows)
+    request = settings.request(sources, for_images=record.decoding is not None)
+    if request.for_images and record.decoding is None:
+        raise ValueError("The model takes texts: leave out --image.")
+    if settings.rows_in and not given.rows_in:
+        request = replace(request, rows_in=RowsIn(settings.rows_in, is_validation=True))
+    reader = InputReader(
+        request,
+        trained_on=Columns(record.columns.get("text"), record.columns.get("pair")),
+        is_text_named="text" in roles_named_by(given),
+    )
+    rows: list[InputRow] = []
+    with reporting_errors(request.source):
+        for source in sources:
+            if request.for_images:
+                rows += _images(source, reader, needs_table=bool(given.image or given.drop_rows))
+            else:
+                rows += _texts(source, reader, has_whole_files=record.has_whole_files)
+        _check_rows(rows, request)
+    return UnlabelledData(rows, record.decoding or FULL_DECODING)
+
+
+def _images(source: Path, reader: InputReader, *, needs_table: bool) -> Iterator[InputRow]:
+    tree = ImageTree.of(source)
+    if tree.images and not needs_table:
+        tree.warn_of_others(set(tree.images), "images of a known format")
+        yield from (InputRow(str(image), image=image) for image in tree.images)
+    elif tree.images:
+        raise ValueError(f"{source}: --image and --drop-rows are for a table: name the table, or leave them out.")
+    else:
+        for table in find_tables(source, tree, EVALUATED_DATA):
+            yield from reader.read(table)
+
+
+def _texts(source: Path, reader: InputReader, *, has_whole_files: bool) -> Iterator[InputRow]:
+    for file in find_files([source], option=EVALUATED_DATA):
+        if has_whole_files and file != source and suffix_of(file) == ".txt":
+            yield reader.read_whole(file)
+        else:
+            yield from reader.read(file)
+    warn_of_unread_images([source])
+
+
+def _check_rows(rows: Sequence[InputRow], request: DataRequest) -> None:
+    if not rows:
+        raise ValueError(f"{request.source}: it has no rows: give other data.")
+    if len({row.pair is None for row in rows}) > 1:
+        raise ValueError(f"{request.source}: it has both single texts and pairs: give files of one form.")
+    if empty := [row for row in rows if "" in (row.text, row.pair)]:
+        finding = f"{len(empty):,} of {len(rows):,} rows have an empty text, first {empty[0].name}"
+        warn(printable(f"{finding}. They keep their places in the result."), DataWarning)

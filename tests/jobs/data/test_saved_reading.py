@@ -1,0 +1,199 @@
+"""Data for a saved model is read by the record of its training, with labels or without."""
+
+import os
+import tracemalloc
+from pathlib import Path
+
+import pytest
+from PIL import Image
+
+from tests.jobs.conftest import remedies_in, settings_of
+from tests.jobs.data_files import MESSAGES, as_parquet, lines
+from tests.jobs.image_data import LABELS, expanded, expected, hub_parquet, labels_by_path, table, write
+from wavelet import DataWarning
+from wavelet.jobs.data.image_files import ImageDecoding
+from wavelet.jobs.labelled import read_labelled
+from wavelet.jobs.reading_record import READING_FILE, ReadingRecord
+from wavelet.jobs.unlabelled import read_unlabelled
+
+pytestmark = [pytest.mark.usefixtures("in_empty_folder"), pytest.mark.filterwarnings("error::wavelet.DataWarning")]
+TEXTS = table("text,label", "Bird {n} sings.,{label}")
+PAIRS = table("premise,hypothesis,label,kind", "It sings {n}.,It flies {n}.,{label},owl")
+MAILS = table("Title,Body,Kind", "No. {n},It sings.,{label}")
+TEMPLATES = "--text '{title}: {body}' --label {kind}"
+FOR_TEXTS = ReadingRecord("classification", ["owl", "wren"])
+FOR_IMAGES = ReadingRecord("classification", ["owl", "wren"], ImageDecoding())
+
+
+def trained(data, contents=None, flags=""):
+    """Return the record as a later process would load it."""
+    write(files={data: contents} if contents else {})
+    settings = settings_of(f"--data {data} {flags}")
+    record = ReadingRecord.of(settings.read_data(), settings, 64)
+    record.save(Path())
+    assert ReadingRecord.load(".") == record
+    return ReadingRecord.load(".")
+
+
+def labelled(record, data, contents=None, flags=""):
+    write(files={data: contents} if contents else {})
+    return read_labelled(settings_of(f"--data {data} {flags}"), record)
+
+
+def unlabelled(record, data, contents=None, flags=""):
+    write(files={data: contents} if contents else {})
+    return read_unlabelled(settings_of(f"--data {data} {flags}"), record)
+
+
+@pytest.mark.parametrize(
+    ("name", "contents", "flags"),
+    [
+        ("a.csv", TEXTS, ""),
+        ("a.csv", TEXTS + "It hides.,-1\n", "--drop-rows label=-1"),
+        ("a.csv", PAIRS, ""),
+        ("a.csv", MAILS, TEMPLATES),
+        ("a.csv", table("text,score", "Bird {n},{n}.5"), ""),
+        ("a.csv", table("question,answer", "What is {n}?,A bird {n}."), "--system 'Be brief.'"),
+        ("a.jsonl", lines({"messages": MESSAGES}), ""),
+        ("a.json", lines({"rows": [{"text": "It sings.", "label": label} for label in LABELS]}), "--rows-in rows"),
+        ("a.txt", "It sings.\nIt flies.\n", ""),
+        ("a.parquet", hub_parquet(), "--image {image}"),
+    ],
+    ids=range(10),
+)
+def test_the_training_data_is_read_again_without_options(name, contents, flags):
+    record = trained(name, contents, flags)
+    assert record.is_training_data(labelled(record, name))
+
+
+@pytest.mark.parametrize(("contents", "message"), [("[", "restore it"), ('{"format_version": 99}', "upgrade Wavelet")])
+def test_a_record_that_cannot_be_read(contents, message):
+    assert ReadingRecord.load(".") is None
+    write(files={READING_FILE: contents})
+    with pytest.raises(ValueError, match=message):
+        ReadingRecord.load(".")
+
+
+def test_an_option_overrides_only_its_own_role():
+    record = trained("a.csv", PAIRS, "--ignore-column kind")
+    examples = labelled(record, "a.csv", flags="--label {kind}")
+    assert (examples.pairs, examples.labels) == (expanded("It flies {n}."), ["owl"] * 6)
+    assert not record.is_training_data(examples)
+    with pytest.raises(ValueError, match="training data for classification of text pairs"):
+        labelled(record, "b.csv", TEXTS)
+
+
+def test_a_condition_of_the_training_does_not_empty_a_test_file():
+    record = trained("a.csv", table("text,label,split", "A,{label},train", "B,{label},test"), "--drop-rows split=test")
+    assert labelled(record, "b.csv", "text,label,split\nC,owl,test\n").texts == ["C"]
+    assert labelled(record, "a.csv", flags="--drop-rows split=train").texts == ["B"] * 6
+    assert len(unlabelled(record, "a.csv").rows) == 12
+
+
+def test_the_offer_for_an_unknown_class_adds_to_the_recorded_conditions():
+    record = trained("a.csv", TEXTS + "It hides.,-1\n", "--drop-rows label=-1")
+    with pytest.raises(ValueError, match="'fox', which is not in") as refusal:
+        labelled(record, "b.csv", TEXTS + "It hides.,-1\nIt barks.,fox\n")
+    assert labelled(record, "b.csv", flags=remedies_in(refusal)[0]).labels == LABELS
+
+
+def test_class_numbers_get_the_names_of_the_training_data_or_else_of_the_model():
+    rows = [{"text": "It sings.", "label": number % 2} for number in range(4)]
+    record = trained("a.parquet", as_parquet(rows, label=["wren", "owl"]))
+    assert labelled(record, "b.csv", "text,label\nIt hoots.,1\n").labels == ["owl"]
+    assert labelled(FOR_TEXTS, "b.csv").labels == ["wren"]
+
+
+def test_a_folder_gives_its_validation_split():
+    for split in "train", "val", "test":
+        files = {
+            f"texts/{split}.csv": f"text,label\n{split},owl\n",
+            f"listed/{split}/metadata.csv": table("file_name,label", "{n}.png,{label}"),
+        }
+        write([f"d/{split}/{{label}}/{{n}}.png", f"listed/{split}/{{n}}.png"], files)
+    assert labelled(FOR_TEXTS, "texts").texts == ["val"]
+    assert labels_by_path(labelled(FOR_IMAGES, "d")) == expected("d/val/{label}/{n}.png")
+    assert labels_by_path(labelled(FOR_IMAGES, "listed")) == expected("listed/val/{n}.png")
+
+
+def test_deep_images_keep_the_scale_of_the_training():
+    write(["d/{label}/{n}.png", "new/owl/0.png"])
+    Image.new("I;16", (2, 2), 4000).save("d/owl/0.png")
+    Image.new("I;16", (2, 2), 1000).save("new/owl/0.png")
+    record = trained("d")
+    assert labelled(record, "new").decoding.white_level == 4095
+    data = unlabelled(record, "new")
+    assert data.open_image(data.rows[0]).getpixel((0, 0))[0] == 1000 * 255 // 4095
+
+
+def test_inputs_follow_the_templates_and_columns_of_the_training():
+    record = trained("a.csv", MAILS, TEMPLATES)
+    rows = unlabelled(record, "b.csv", "id,body,title\n07,b,a\n03,d,c\n").rows
+    assert [row[:3] for row in rows] == [("line 2 of b.csv", "07", "a: b"), ("line 3 of b.csv", "03", "c: d")]
+    assert [row.text for row in unlabelled(record, "b.txt", "One, two\nThree\n").rows] == ["One, two", "Three"]
+    (row,) = unlabelled(trained("a.csv", PAIRS), "b.parquet", as_parquet([{"hypothesis": "b", "premise": "a"}])).rows
+    assert (row.text, row.pair) == ("a", "b")
+
+
+def test_files_stay_whole_if_they_were_in_the_training():
+    write(files={"d/{label}/{n}.txt": "It sings.", "new/a.txt": "It sings.\nIt flies.\n"})
+    (row,) = unlabelled(trained("d", flags="--task classification"), "new").rows
+    assert row.text == "It sings.\nIt flies."
+
+
+@pytest.mark.parametrize(
+    ("name", "contents"),
+    [
+        ("a.txt", "a\n\nb\n\n"),
+        ("a.csv", 'text\na\n""\nb\n'),
+        ("a.csv", "text,label\na,\n,\n\nb,\n"),
+        ("a.jsonl", lines({"text": "a"}, {}, {"text": "b"})),
+    ],
+)
+def test_an_empty_row_keeps_its_place(name, contents):
+    with pytest.warns(DataWarning, match="1 of 3 rows have an empty text"):
+        assert [row.text for row in unlabelled(FOR_TEXTS, name, contents).rows] == ["a", "", "b"]
+
+
+@pytest.mark.parametrize("contents", [table("tweet", "Bird {n} sings."), table("", "{n},Bird {n} sings.")])
+def test_the_offer_for_unknown_columns_needs_no_label(contents):
+    record = trained("a.csv", MAILS, TEMPLATES)
+    with pytest.raises(ValueError, match="`--text") as refusal:
+        unlabelled(record, "b.csv", contents)
+    (offer,) = remedies_in(refusal)
+    assert [row.text for row in unlabelled(record, "b.csv", flags=offer).rows] == expanded("Bird {n} sings.")
+
+
+@pytest.mark.parametrize(
+    ("data", "numbers"), [("d", "012345"), ("d/*/[24].png", "24"), ("d/x/3.png", "3"), ("a.csv", "50"), ("a.txt", "41")]
+)
+def test_images_come_in_order_and_are_opened_only_on_request(data, numbers):
+    write(files={"d/x/{n}.png": "damaged", "a.csv": "file\nd/x/5.png\nd/x/0.png\n", "a.txt": "d/x/4.png\nd/x/1.png\n"})
+    inputs = unlabelled(FOR_IMAGES, data)
+    assert [Path(row.name) for row in inputs.rows] == [Path(f"d/x/{number}.png") for number in numbers]
+    with pytest.raises(ValueError, match=rf"{numbers[0]}\.png: it is damaged"):
+        inputs.open_image(inputs.rows[0])
+    with pytest.raises(ValueError, match="images cannot be used"):
+        inputs.check_images()
+
+
+def test_the_template_of_the_training_does_not_silently_give_training_images():
+    write(["train/{n}.png", "test/{n}.png"])
+    record = trained("train.csv", table("id,label", "{n},{label}"), "--image train/{id}.png")
+    with pytest.warns(DataWarning, match="test has files of the same names"):
+        unlabelled(record, "sample_submission.csv", table("id", "{n}"))
+    rows = unlabelled(record, "sample_submission.csv", flags="--image test/{id}.png").rows
+    assert [(row.id, row.image) for row in rows] == [(str(number), Path(f"test/{number}.png")) for number in range(6)]
+
+
+def test_the_images_of_a_parquet_file_are_not_held_in_memory():
+    images = [os.urandom(20_000) for _ in range(1000)]
+    write(files={"a.parquet": as_parquet([{"image": {"bytes": image, "path": "a.png"}} for image in images])})
+    tracemalloc.start()
+    try:
+        rows = unlabelled(FOR_IMAGES, "a.parquet").rows
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < sum(map(len, images)) / 2
+    assert [row.image.read_bytes() for row in rows] == images
