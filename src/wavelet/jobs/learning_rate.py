@@ -44,10 +44,16 @@ class RateSchedule:
         return f"{self.shape}{length}, with {self.num_warmup} to warm up"
 
 
-def full_rate(job: Job) -> float:
-    """The learning rate of the job's first parameter group, before any schedule."""
-    group = job.optimizer.param_groups[0]
-    return float(group.get("initial_lr", group["lr"]))
+def full_rates(job: Job) -> list[float]:
+    """Return the distinct learning rates of the job's parameter groups in their order, before any schedule."""
+    return list(dict.fromkeys(float(group.get("initial_lr", group["lr"])) for group in job.optimizer.param_groups))
+
+
+def merge_groups(job: Job) -> None:
+    """Put all weights into the optimizer's first group, as the releases up to 0.6.0 had them in their checkpoints."""
+    groups = job.optimizer.param_groups
+    groups[0]["params"] = [parameter for parameter in job.model.parameters() if parameter.requires_grad]
+    del groups[1:]
 
 
 def set_full_rate(job: Job, rate: float) -> None:

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from statistics import fmean
 from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor, nn
 
 from wavelet.engine.common.options import Tuning
 from wavelet.engine.synchronous.evaluation.runtime import EvaluationRuntime
+from wavelet.jobs.confusions import ConfusionMatrix
 from wavelet.jobs.job import Job, evaluate
 from wavelet.jobs.pretrained import PretrainedJob
 from wavelet.waves.checks.user_code import UserCode
@@ -21,11 +22,16 @@ _Function = Callable[[nn.Module, Any], Any]
 
 
 class Metrics(NamedTuple):
-    """The result of one validation. The field names are also keys in the JSON output of ``wavelet train``."""
+    """The result of one validation. Only a pretrained classifier has the last two fields."""
 
     loss: float
     accuracy: float | None
     macro_f1: float | None = None
+    matrix: ConfusionMatrix | None = None
+
+    def numbers(self) -> dict[str, float | None]:
+        """Return the metrics under their keys in the commands' JSON."""
+        return {"loss": self.loss, "accuracy": self.accuracy, "macro_f1": self.macro_f1}
 
 
 class Validator:
@@ -47,34 +53,38 @@ class Validator:
         self._job = job
         self._loss = optimized(job.loss)
         self._metric = None if job.metric is None else optimized(job.metric)
-        self._classify = optimized(_loss_and_predictions)
+        self._classify = optimized(loss_and_predictions)
 
     def metrics(self, batches: Iterable[Any]) -> Metrics:
         """Compute the metrics in one pass over the validation batches."""
         job = self._job
         if not (isinstance(job, PretrainedJob) and job.classes):
             return Metrics(*replace(job, loss=self._loss, metric=self._metric, validation=batches).evaluate())
-        outcomes: Counter[tuple[int, int]] = Counter()
-
-        def counting_loss(model: nn.Module, batch: dict[str, Tensor]) -> Any:
-            loss, predictions = self._classify(model, batch)
-            outcomes.update(zip(batch["labels"].tolist(), predictions.tolist(), strict=True))
-            return loss
-
-        mean_loss = evaluate(job.model, counting_loss, batches, metric=None, autocast=job.autocast).loss
-        num_right = sum(count for (label, predicted), count in outcomes.items() if label == predicted)
-        return Metrics(mean_loss, num_right / outcomes.total(), macro_f1(outcomes))
+        return classifier_metrics(job.model, partial(self._classify, job.model), batches, job.classes, job.autocast)
 
 
-def _loss_and_predictions(model: nn.Module, batch: dict[str, Tensor]) -> tuple[Tensor, Tensor]:
+def classifier_metrics(
+    model: nn.Module,
+    classify: Callable[[Any], tuple[Tensor, Tensor]],
+    batches: Iterable[Any],
+    classes: Sequence[str],
+    autocast: torch.dtype | None,
+) -> Metrics:
+    """Score a Hugging Face classifier. ``classify`` computes `loss_and_predictions` for a batch."""
+    counts: Counter[tuple[str, str]] = Counter()
+
+    def counting_loss(_: nn.Module, batch: dict[str, Tensor]) -> Tensor:
+        loss, predictions = classify(batch)
+        for label, predicted in zip(batch["labels"].tolist(), predictions.tolist(), strict=True):
+            counts[classes[label], classes[predicted]] += 1
+        return loss
+
+    mean_loss = evaluate(model, counting_loss, batches, metric=None, autocast=autocast).loss
+    matrix = ConfusionMatrix(counts)
+    return Metrics(mean_loss, matrix.accuracy(), matrix.macro_f1(), matrix)
+
+
+def loss_and_predictions(model: nn.Module, batch: dict[str, Tensor]) -> tuple[Tensor, Tensor]:
+    """Return a Hugging Face classifier's loss, and the id of the class that it predicts for each example."""
     result = model(**batch)
     return result.loss, result.logits.argmax(-1)
-
-
-def macro_f1(outcomes: Counter[tuple[int, int]]) -> float:
-    """Return the mean F1 over the classes that occur. `outcomes` counts the ``(label, prediction)`` pairs."""
-    mentions: Counter[int] = Counter()
-    for (label, predicted), count in outcomes.items():
-        mentions[label] += count
-        mentions[predicted] += count
-    return fmean(2 * outcomes[name, name] / count for name, count in mentions.items())

@@ -35,6 +35,8 @@ from wavelet.jobs.tokens import IGNORED, Sample, collate, describe, tokenize
 _MAX_LENGTH = 512
 _RGB = 3
 _WEIGHT_DECAY = 0.01
+_HEAD_RATE = 2e-3
+"""A new head has everything to learn, whereas a rate this high would destroy pretrained features."""
 CLASSES_FILE = "classes.json"
 """The file that lists a classifier's classes beside a saved adapter, which lacks the model's configuration."""
 
@@ -78,7 +80,7 @@ class PretrainedJob(Job):
         """Return the validation loss and accuracy. With answers, the loss is the mean over all their tokens."""
         if not self.has_answers or self.validation is None:
             return super().evaluate()
-        return evaluate(self.model, self.loss, self.validation, metric=None, autocast=self.autocast, weigh=_num_targets)
+        return evaluate(self.model, self.loss, self.validation, metric=None, autocast=self.autocast, weigh=num_targets)
 
     def save_pretrained(self, folder: Path) -> None:
         """Write the model and its tokenizer. LoRA adapters are merged, so that loading needs no PEFT."""
@@ -104,7 +106,9 @@ class PretrainedJob(Job):
     def _save_reading(self, folder: Path) -> None:
         if self.reading is not None:
             decoding = self.pixel_reader.decoding if self.pixel_reader else None
-            replace(self.reading, classes=self.classes, decoding=decoding).save(folder)
+            replace(self.reading, classes=self.classes, decoding=decoding, batch_size=self.samples_per_batch).save(
+                folder
+            )
 
     def _save_processor(self, folder: Path) -> None:
         if self.image_processor is not None:
@@ -136,7 +140,7 @@ def text_job(
     has_head = examples.task != "lm"
     with in_phase(Phase.TOKENIZING):
         config = configuration(source, examples, settings)
-        tokenizer, token_limit = _tokenizer(source, config, settings.max_length)
+        tokenizer, token_limit = tokenizer_for(source, config, settings.max_length)
         samples = tokenize(examples, tokenizer, config.label2id)
         validation = tokenize(data.validation, tokenizer, config.label2id) if data.validation else []
     tokenized = _about_tokens(samples, tokenizer, is_length_chosen=settings.max_length is not None)
@@ -145,7 +149,7 @@ def text_job(
     validation.sort(key=lambda sample: len(sample.tokens))
 
     kind = "AutoModelForSequenceClassification" if has_head else "AutoModelForCausalLM"
-    model, missing_keys = _load_model(kind, source, seed, config=config, ignore_mismatched_sizes=has_head)
+    model, new_weights = load_with_new_weights(kind, source, seed, config=config, ignore_mismatched_sizes=has_head)
     if settings.lora:
         adapters: Any = {
             "dropout": settings.lora_dropout,
@@ -153,7 +157,7 @@ def text_job(
             "targets": settings.lora_target,
         }
         model = with_lora(model, settings.lora, "SEQ_CLS" if has_head else "CAUSAL_LM", **adapters)
-    size = min(batch_size or (32 if has_head else 8), len(samples))
+    size = min(batch_size or default_batch_size(examples.task, takes_images=False), len(samples))
     loader: Any = functools.partial(
         DataLoader, batch_size=size, collate_fn=functools.partial(collate, pad=tokenizer.pad_token_id)
     )
@@ -161,7 +165,7 @@ def text_job(
     return PretrainedJob(
         model,
         adamw(model, settings),
-        classification_loss if has_head else _next_token_loss,
+        classification_loss if has_head else next_token_loss,
         loader(dataset, sampler=DistributedSampler(dataset, num_ranks(), own_rank(), seed=seed)),
         validation=loader(validation) if validation else None,
         metric=accuracy if examples.labels else None,
@@ -174,7 +178,7 @@ def text_job(
         tokenized=tokenized,
         has_answers=bool(examples.chats),
         has_pairs=bool(examples.pairs),
-        frozen_at_random=_frozen_among(missing_keys, model),
+        frozen_at_random=_frozen_among(new_weights, model),
         reading=ReadingRecord.of(data, settings, int(tokenizer.model_max_length)),
     )
 
@@ -200,31 +204,50 @@ def _frozen_among(names: Collection[str], model: nn.Module) -> list[str]:
 
 def load_model(kind: str, source: str, seed: int, **options: Any) -> nn.Module:
     """Load a model with the auto class `kind`, in float32 and training mode. `seed` initializes a new head."""
-    return _load_model(kind, source, seed, **options)[0]
+    return load_with_new_weights(kind, source, seed, **options)[0]
 
 
 @in_phase(Phase.LOADING)
-def _load_model(kind: str, source: str, seed: int, **options: Any) -> tuple[nn.Module, Collection[str]]:
-    """Return the model as `load_model` does, and the names of the parameters that its checkpoint lacks."""
+def load_with_new_weights(kind: str, source: str, seed: int, **options: Any) -> tuple[nn.Module, Collection[str]]:
+    """Return the model as `load_model` does, and the names of the weights that are randomly initialized."""
     set_seeds(seed)
     model, report = from_pretrained(kind, source, dtype=torch.float32, output_loading_info=True, **options)
     for parameter in model.parameters():
         # Weights that stay mapped from their file would count as resident memory only once they are touched.
         parameter.data = parameter.data.clone()
-    return model.train(), report["missing_keys"]
+    # Transformers 5 lists each mismatched name together with its two shapes.
+    mismatched = (key if isinstance(key, str) else key[0] for key in report["mismatched_keys"])
+    return model.train(), {*report["missing_keys"], *mismatched}
 
 
 def load_tokenizer(source: str, max_length: int | None) -> Any:
     """Load a model's tokenizer, which pads on the right and truncates at `max_length` or the model's limit."""
-    return _tokenizer(source, from_pretrained("AutoConfig", source), max_length)[0]
+    return tokenizer_for(source, from_pretrained("AutoConfig", source), max_length)[0]
 
 
-def adamw(model: nn.Module, settings: FineTuning, *, default_rate: float = 5e-5) -> torch.optim.Optimizer:
-    """AdamW over the trainable parameters, with the choice of kernel left to torch."""
+def default_batch_size(task: str, *, takes_images: bool) -> int:
+    """Return the batch size for a task. With 16 images, ResNet-50's activations take about 1.5 GB."""
+    if takes_images:
+        return 16
+    return 8 if task == "lm" else 32
+
+
+def adamw(
+    model: nn.Module, settings: FineTuning, *, default_rate: float = 5e-5, head: Collection[str] = ()
+) -> torch.optim.Optimizer:
+    """Return AdamW over the trainable parameters, with the choice of kernel left to torch.
+
+    Args:
+        default_rate: The learning rate of pretrained weights, unless the settings have one for all weights.
+        head: The names of randomly initialized weights. They form a second group, with a higher default rate.
+    """
     rate = settings.learning_rate or (2e-4 if settings.lora else default_rate)
     decay = _WEIGHT_DECAY if settings.weight_decay is None else settings.weight_decay
-    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
-    return torch.optim.AdamW(trained, lr=rate, weight_decay=decay)
+    trained = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
+    groups: list[dict[str, Any]] = [{"params": [trained[name] for name in trained if name not in head]}]
+    if new := [trained[name] for name in trained if name in head]:
+        groups.append({"params": new, "lr": settings.learning_rate or _HEAD_RATE})
+    return torch.optim.AdamW(groups, lr=rate, weight_decay=decay)
 
 
 def classification_loss(model: nn.Module, batch: dict[str, Tensor]) -> Any:
@@ -232,7 +255,8 @@ def classification_loss(model: nn.Module, batch: dict[str, Tensor]) -> Any:
     return model(**batch).loss
 
 
-def _next_token_loss(model: nn.Module, batch: dict[str, Tensor]) -> Any:
+def next_token_loss(model: nn.Module, batch: dict[str, Tensor]) -> Any:
+    """The loss of a causal language model."""
     return model(**batch, use_cache=False).loss
 
 
@@ -241,7 +265,8 @@ def accuracy(model: nn.Module, batch: dict[str, Tensor]) -> Tensor:
     return torch.eq(model(**batch).logits.argmax(-1), batch["labels"]).float().mean()
 
 
-def _num_targets(batch: dict[str, Tensor]) -> int:
+def num_targets(batch: dict[str, Tensor]) -> int:
+    """Return the number of tokens that a language model has to predict in a batch."""
     return int((batch["labels"][:, 1:] != IGNORED).sum())
 
 
@@ -270,7 +295,7 @@ def configuration(source: str, examples: Examples, settings: FineTuning) -> Any:
         config.label2id = {label: index for index, label in config.id2label.items()}
         config.problem_type = "single_label_classification"
     if (settings.max_length or 0) > _num_positions(config):
-        _tokenizer(source, config, settings.max_length)  # raises, and reports the tokenizer's limit if that is lower
+        tokenizer_for(source, config, settings.max_length)  # raises, and reports the tokenizer's limit if that is lower
     return config
 
 
@@ -304,7 +329,7 @@ def _num_positions(config: Any) -> float:
     return positions if positions > 0 else math.inf
 
 
-def _tokenizer(source: str, config: Any, max_length: int | None) -> tuple[Any, int]:
+def tokenizer_for(source: str, config: Any, max_length: int | None) -> tuple[Any, int]:
     """Load the tokenizer, and make it agree with `config` on padding and length. Also return the model's limit."""
     tokenizer = from_pretrained("AutoTokenizer", source, padding_side="right")
     if len(tokenizer) <= len(tokenizer.all_special_tokens):

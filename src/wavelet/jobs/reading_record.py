@@ -44,6 +44,7 @@ class ReadingRecord:
         max_length: The number of tokens at which texts were truncated.
         fingerprint: The `TrainingData.fingerprint` of the run.
         has_validation: Whether the run had validation data. Otherwise it held out a part of its examples.
+        batch_size: The number of examples in a batch of the run.
     """
 
     task: str
@@ -57,6 +58,7 @@ class ReadingRecord:
     max_length: int | None = None
     fingerprint: str | None = None
     has_validation: bool = False
+    batch_size: int | None = None
 
     @classmethod
     def of(cls, data: TrainingData, settings: FineTuning, max_length: int | None = None) -> ReadingRecord:

@@ -83,7 +83,7 @@ class FineTuning:
             examples, is held out.
         task: ``"classification"``, ``"regression"`` or ``"lm"``; by default the columns decide.
         lora: The rank of LoRA adapters; by default all weights train.
-        learning_rate: AdamW's learning rate; by default 5e-5, or 2e-4 with LoRA and for images.
+        learning_rate: AdamW's learning rate for all weights. By default a new head for images has a higher one.
         max_length: The number of tokens at which texts are truncated; by default the model's limit, at most 512.
         pair_column: The column with the second text of a pair, or with a text that is appended to the prompt.
         answer_column: The column with the text to generate, which is all that the loss covers.
@@ -104,6 +104,7 @@ class FineTuning:
         lora_target: The names of the modules that get adapters, or ``["all-linear"]``; by default PEFT chooses.
         weight_decay: AdamW's weight decay; by default 0.01.
         image: A template for the path of each image that a table lists, such as ``"train/{id}.jpg"``.
+        image_size: The pixels on each side of the images that the model sees; by default its processor decides.
     """
 
     data: str | None = None
@@ -134,6 +135,7 @@ class FineTuning:
     lora_target: Sequence[str] | None = None
     weight_decay: float | None = None
     image: str | None = None
+    image_size: int | None = None
 
     def __post_init__(self) -> None:
         if self.task not in (None, "classification", "regression", "lm"):
@@ -190,6 +192,8 @@ class FineTuning:
         for name in ("lora", "max_length") if examples.are_images else ():
             if option := self._given(name):
                 raise ValueError(f"{option} is for texts, and the data are images: leave it out.")
+        if self.image_size and not examples.are_images:
+            raise ValueError("--image-size is for images, and the data are texts: leave it out.")
         return TrainingData(
             examples, self.read(self.validation, like=examples) if self.validation else examples.held_out
         )

@@ -55,18 +55,32 @@ def tokenize(examples: Examples, tokenizer: Any, class_ids: Mapping[str, int]) -
 
 def collate(samples: Sequence[Sample], pad: int) -> dict[str, Tensor]:
     """Pad a batch to its longest sample."""
-
-    def padded(rows: Sequence[Any], value: int) -> Tensor:
-        tensors = [torch.tensor(row, dtype=torch.long) for row in rows]
-        return pad_sequence(tensors, batch_first=True, padding_value=value)
-
     rows, targets, segments = zip(*samples, strict=True)
-    batch = {"input_ids": padded(rows, pad), "attention_mask": padded([[1] * len(row) for row in rows], 0)}
-    if segments[0] is not None:
-        batch["token_type_ids"] = padded(segments, 0)
+    batch = padded_inputs(rows, segments, pad)
     if targets[0] is None or isinstance(targets[0], list):
-        return {**batch, "labels": padded(rows if targets[0] is None else targets, IGNORED)}
+        return {**batch, "labels": _padded(rows if targets[0] is None else targets, IGNORED)}
     return {**batch, "labels": torch.tensor(targets)}
+
+
+def encode(
+    texts: Sequence[str], pairs: Sequence[str] | None, tokenizer: Any
+) -> tuple[list[list[int]], list[list[int] | None]]:
+    """Return the truncated tokens and the `Sample.segments` of each text or pair."""
+    encoded = tokenizer(_shortened(texts, tokenizer), _shortened(pairs, tokenizer) if pairs else None, truncation=True)
+    return encoded["input_ids"], (encoded.get("token_type_ids") if pairs else None) or [None] * len(texts)
+
+
+def padded_inputs(rows: Sequence[list[int]], segments: Sequence[list[int] | None], pad: int) -> dict[str, Tensor]:
+    """Return a model's arguments for the results of `encode`."""
+    batch = {"input_ids": _padded(rows, pad), "attention_mask": _padded([[1] * len(row) for row in rows], 0)}
+    if segments[0] is not None:
+        batch["token_type_ids"] = _padded(segments, 0)
+    return batch
+
+
+def _padded(rows: Sequence[Any], value: int) -> Tensor:
+    tensors = [torch.tensor(row, dtype=torch.long) for row in rows]
+    return pad_sequence(tensors, batch_first=True, padding_value=value)
 
 
 def describe(sample: Sample, tokenizer: Any) -> list[ExamplePart]:
@@ -94,11 +108,9 @@ def _text_samples(examples: Examples, tokenizer: Any, class_ids: Mapping[str, in
         targets = [class_ids[label] for label in examples.labels]
     for start in range(0, len(targets), _CHUNK):
         chunk = slice(start, start + _CHUNK)
-        texts = _shortened([text + end for text in examples.texts[chunk]], tokenizer)
-        pairs = _shortened(examples.pairs[chunk], tokenizer) if examples.pairs else None
-        encoded = tokenizer(texts, pairs, truncation=True)
-        segments = (encoded.get("token_type_ids") if pairs else None) or [None] * len(texts)
-        yield from map(Sample, encoded["input_ids"], targets[chunk], segments)
+        texts = [text + end for text in examples.texts[chunk]]
+        tokens, segments = encode(texts, examples.pairs[chunk] if examples.pairs else None, tokenizer)
+        yield from map(Sample, tokens, targets[chunk], segments)
 
 
 def _chat_samples(chats: Sequence[Chat], tokenizer: Any) -> Iterator[Sample]:

@@ -1,5 +1,6 @@
 """`wavelet train` on a folder of scikit-learn's digits, checked against the plain loop and transformers' pipeline."""
 
+import csv
 import json
 from pathlib import Path
 
@@ -9,7 +10,7 @@ import transformers as hf
 from PIL import Image
 from safetensors.torch import load_file
 from sklearn.datasets import load_digits
-from sklearn.metrics import accuracy_score, f1_score
+from sklearn.metrics import accuracy_score, f1_score, precision_recall_fscore_support
 
 from wavelet.checkpoints import Checkpoints
 from wavelet.jobs import FineTuning, load
@@ -96,7 +97,7 @@ def test_a_processor_that_leaves_the_sizes_is_refused(capsys):
     assert "leaves images in different sizes" in capsys.readouterr().err
 
 
-def test_a_run_of_release_0_6_resumes_with_its_own_pixels(monkeypatch):
+def test_a_run_of_release_0_6_resumes_with_its_own_pixels_and_learning_rate(monkeypatch):
     for path in Path("digits").glob("*/one/*"):
         Image.new("I;16", (8, 8), 4000).save(path)
     train("--steps 1 --output new")
@@ -105,14 +106,86 @@ def test_a_run_of_release_0_6_resumes_with_its_own_pixels(monkeypatch):
     save = Checkpoints.save
 
     def save_as_released(checkpoints, step, **parts):
-        del parts["run"]["image decoding"]
+        del parts["run"]["image decoding"], parts["run"]["parameter groups"]
         return save(checkpoints, step, **parts)
 
     with monkeypatch.context() as patch:
         patch.setattr("wavelet.jobs.pixels.open_image", lambda path, _: open_image(path))
+        patch.setattr("wavelet.jobs.images.adamw", lambda model, *_, **__: torch.optim.AdamW(model.parameters(), 2e-4))
         patch.setattr(Checkpoints, "save", save_as_released)
         whole = train("--steps 3")
         train("--steps 1 --save run")
     train("--steps 2 --save run --resume auto")
     assert train("--steps 3 --save run --resume auto --output resumed")["losses"] == whole["losses"][2:]
     assert ReadingRecord.load("resumed").decoding == ImageDecoding()
+
+
+def evaluated(arguments):
+    assert run(f"evaluate {arguments} --json scores.json --force".split()) == 0
+    return json.loads(Path("scores.json").read_text())
+
+
+def save_vit():
+    sizes = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 32}
+    hf.ViTForImageClassification(hf.ViTConfig(**sizes, image_size=32, patch_size=8)).save_pretrained("vit")
+    processor = {"image_processor_type": "ViTImageProcessor", "size": {"height": 32, "width": 32}}
+    Path("vit/preprocessor_config.json").write_text(json.dumps(processor))
+
+
+@pytest.mark.parametrize("model", ["resnet", "vit"])
+def test_evaluate_and_predict_agree_with_train_and_the_pipeline_at_another_size(model, capsys):
+    save_vit()
+    assert run(f"train {model} --data digits --image-size 16 --plain --output out --json run.json".split()) == 0
+    assert "16 × 16 pixels" in capsys.readouterr().out
+    scores = evaluated("out --data digits")
+    assert scores["loss"] == pytest.approx(json.loads(Path("run.json").read_text())["validation_loss"], rel=1e-5)
+
+    assert run(["predict", "out", "--data", "digits/val", "--batch-size", "4", "--output", "labels.csv"]) == 0
+    rows = list(csv.DictReader(Path("labels.csv").read_text().splitlines()))
+    files = sorted(Path("digits/val").glob("*/*"))
+    answers = [ranked[0] for ranked in hf.pipeline("image-classification", model="out")(list(map(str, files)))]
+    assert [Path(row["input"]) for row in rows] == files
+    assert [row["label"] for row in rows] == [answer["label"] for answer in answers]
+    assert [float(row["score"]) for row in rows] == pytest.approx([answer["score"] for answer in answers], abs=1e-5)
+
+    names = [entry["label"] for entry in scores["classes"]]
+    labels, predicted = [file.parent.name for file in files], [row["label"] for row in rows]
+    wanted = precision_recall_fscore_support(labels, predicted, labels=names, zero_division=0)
+    for key, values in zip(("precision", "recall", "f1", "examples"), wanted, strict=True):
+        assert [entry[key] for entry in scores["classes"]] == pytest.approx(values)
+
+
+def test_a_vit_at_another_size_computes_what_transformers_interpolates():
+    save_vit()
+    job, pixels = load("vit", fine_tuning=FineTuning("digits", image_size=48)), torch.randn(2, 3, 48, 48)
+    wanted = hf.ViTForImageClassification.from_pretrained("vit").vit(pixels, interpolate_pos_encoding=True)
+    torch.testing.assert_close(job.model.vit(pixels).last_hidden_state, wanted.last_hidden_state)
+
+
+def test_only_a_new_head_has_its_own_rate_and_an_explicit_rate_is_for_all_weights():
+    job = load("resnet", fine_tuning=FineTuning("digits"))
+    body, head = job.optimizer.param_groups
+    assert list(map(id, head["params"])) == list(map(id, job.model.classifier.parameters()))
+    assert head["lr"] > body["lr"]
+    job.save_pretrained(Path("out"))
+    assert len(load("out", fine_tuning=FineTuning("digits")).optimizer.param_groups) == 1
+    job = load("resnet", fine_tuning=FineTuning("digits", learning_rate=0.5))
+    assert {group["lr"] for group in job.optimizer.param_groups} == {0.5}
+
+
+def test_a_model_that_predicts_one_class_gets_a_warning_and_no_advice_for_more_epochs(capsys):
+    for path in Path("digits/val").glob("*/*"):
+        Image.new("L", (8, 8)).save(path)
+    train("--plain")
+    printed = capsys.readouterr()
+    assert "takes every example for" in printed.err
+    assert "The worst classes" in printed.out
+    assert "more to learn" not in printed.out
+
+
+def test_keep_best_saves_an_epoch_from_before_a_resume():
+    first = train("--waves 1 --epochs 5 --lr 0.01 --keep-best --save run --output first")
+    ruined = train("--waves 1 --epochs 6 --lr 1000 --keep-best --save run --resume auto --output out")
+    assert ruined["validations"][-1]["accuracy"] < ruined["validation_accuracy"] == first["validation_accuracy"]
+    assert ruined["best_step"] == first.get("best_step", 20)
+    torch.testing.assert_close(*(load_file(f"{name}/model.safetensors") for name in ("out", "first")), rtol=0, atol=0)

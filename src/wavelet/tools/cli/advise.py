@@ -185,7 +185,7 @@ def judge(rates: dict[Any, float], schedules: dict[Any, Schedule] | None = None)
 
 def _judge_one_wave(gain: float, schedule: Schedule) -> tuple[Any, float, str]:
     """Return what `judge` does for a default that ran only one wave, so that two waves were never timed."""
-    if schedule.microbatches == 1 and not schedule.trimmed:
+    if not schedule.is_optimized:
         return (
             "plain",
             1.0,
@@ -194,7 +194,7 @@ def _judge_one_wave(gain: float, schedule: Schedule) -> tuple[Any, float, str]:
                 "The differences in speed do not come from the schedule; keep the plain loop."
             ),
         )
-    ran = f"it ran one wave ({schedule.reason}), at {gain:.2f} × the speed of the plain loop"
+    ran = f"it ran one wave at {gain:.2f} × the speed of the plain loop, with {schedule}"
     if gain < WORTH_IT:
         return "plain", 1.0, f"The default does not pay here: {ran}; keep the plain loop."
     return 2, gain, f"Use the default: {ran}."
@@ -216,7 +216,7 @@ def _measure(
 
 
 def _try_larger_batches(job: Job, seconds: float, load: Callable[[int], Job]) -> tuple[int | None, str]:
-    """Try larger batches. Return the first size at which two waves pay, or None, and a sentence for the advice.
+    """Try larger batches. Return the first size at which the default pays, or None, and a sentence for the advice.
 
     Microbatches cost more per sample than a whole batch, but this overhead shrinks as the batch grows.
     """
@@ -227,9 +227,9 @@ def _try_larger_batches(job: Job, seconds: float, load: Callable[[int], Job]) ->
         except CommandError:
             break
         tried, gain = size, rates[2] / rates["plain"]
-        if gain >= WORTH_IT and schedules[2].waves > 1:
-            return size, f" With batches of {size} samples two waves pay: {gain:.2f} × the plain loop's speed."
-    return None, f" Nor do two waves pay with batches of {tried} samples." if tried else ""
+        if gain >= WORTH_IT and schedules[2].is_optimized:
+            return size, f" With batches of {size} samples the default pays: {gain:.2f} × the plain loop's speed."
+    return None, f" Nor does the default pay with batches of {tried} samples." if tried else ""
 
 
 def _systems(job: Job, schedules: dict[Any, Schedule]) -> dict[Any, Any]:

@@ -18,7 +18,7 @@ from wavelet._utils.text.warnings import WaveletWarning
 from wavelet._version import __version__
 from wavelet.jobs import JobFileError
 from wavelet.tools.bench.launch import RunFailed
-from wavelet.tools.cli import script
+from wavelet.tools.cli import inference, script
 from wavelet.tools.cli.advise import advise
 from wavelet.tools.cli.bench import bench
 from wavelet.tools.cli.doctor import doctor
@@ -62,7 +62,10 @@ app = typer.Typer(
     context_settings={"help_option_names": ["-h", "--help"]},
 )
 app.command(cls=_Command, context_settings=script.PASSES_ARGUMENTS_ON)(script.run)
-for command in (train, doctor, advise, bench, profile, plan, simulate, jobs):
+app.command(cls=_Command)(with_fine_tuning(train))
+app.command(cls=_Command)(with_fine_tuning(inference.evaluate, inference.EVALUATE_OPTIONS))
+app.command(cls=_Command)(with_fine_tuning(inference.predict, inference.PREDICT_OPTIONS))
+for command in (doctor, advise, bench, profile, plan, simulate, jobs):
     app.command(cls=_Command)(with_fine_tuning(command))
 
 

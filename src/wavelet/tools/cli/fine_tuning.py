@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Annotated, Any
 
 import typer
@@ -14,7 +14,7 @@ from wavelet.jobs.settings import FineTuning, TrainingData
 from wavelet.tools.cli.options import FINE_TUNING, CommandError, refusing
 from wavelet.tools.report.progress import tell
 
-_option = functools.partial(typer.Option, rich_help_panel="With a Hugging Face model as JOB")
+_option = functools.partial(typer.Option, rich_help_panel="With a Hugging Face model")
 
 
 def _template(description: str) -> Any:
@@ -71,25 +71,32 @@ _OPTIONS = {
     "weight_decay": Annotated[float | None, _option(help="Weight decay of AdamW.", show_default="0.01")],
     "learning_rate": Annotated[
         float | None,
-        _option(
-            "--learning-rate", "--lr", help="Learning rate of AdamW.", show_default="5e-5; 2e-4 with LoRA or images"
-        ),
+        _option("--learning-rate", "--lr", help="Learning rate of all weights.", show_default="by the model"),
     ],
     "max_length": Annotated[int | None, _option(min=4, help="Truncate texts to this many tokens.", show_default="512")],
+    "image_size": Annotated[
+        int | None,
+        _option(min=8, max=4096, metavar="PIXELS", help="Resize images to this side.", show_default="the model's"),
+    ],
 }
 
 
-def with_fine_tuning(command: Callable[..., None]) -> Callable[..., None]:
-    """Add ``--data`` and related options to a command that takes a job. `load_job` reads them from `FINE_TUNING`."""
+def with_fine_tuning(command: Callable[..., None], only: Collection[str] = _OPTIONS) -> Callable[..., None]:
+    """Add ``--data`` and related options to a command that takes a job or a model. It finds them in `FINE_TUNING`.
+
+    Args:
+        only: The names of the options that the command takes.
+    """
     parameters = dict(inspect.signature(command, eval_str=True).parameters)
-    if not parameters.keys() & {"job", "jobs"}:
+    takes_job = bool(parameters.keys() & {"job", "jobs"})
+    if not takes_job and "model" not in parameters:
         return command
 
     @functools.wraps(command)
     def extended(**arguments: Any) -> None:
-        given = {name: value for name in _OPTIONS if (value := arguments.pop(name)) not in (None, [])}
+        given = {name: value for name in only if (value := arguments.pop(name)) not in (None, [])}
         job = arguments.get("job") or arguments.get("jobs")
-        if given and (not job or str(job).endswith(".json")):
+        if takes_job and given and (not job or str(job).endswith(".json")):
             raise CommandError(f"--{next(iter(given)).replace('_', '-')} needs a Hugging Face model as JOB")
         with refusing(ValueError):
             token = FINE_TUNING.set(_settings(given) if given else None)
@@ -98,7 +105,8 @@ def with_fine_tuning(command: Callable[..., None]) -> Callable[..., None]:
         finally:
             FINE_TUNING.reset(token)
 
-    for name, annotation in _OPTIONS.items():
+    for name in only:
+        annotation = _OPTIONS[name]
         parameters[name] = inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation)
     # The help orders its panels by their first options, and the data matters more than a command's tuning.
     ordered = sorted(parameters.values(), key=lambda parameter: (parameter.kind, parameter.name not in _OPTIONS))

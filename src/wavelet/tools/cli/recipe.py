@@ -108,16 +108,21 @@ class Recipe:
 
 def resume_learning_rate(job: Job, settings: FineTuning | None) -> None:
     """Let ``--learning-rate`` and ``--weight-decay`` override a checkpoint's values, and print the rate in use."""
-    from wavelet.jobs.learning_rate import full_rate, set_full_rate
+    from wavelet.jobs.learning_rate import full_rates, set_full_rate
 
     if settings is None:
         return
     if settings.weight_decay is not None:
         for group in job.optimizer.param_groups:
             group["weight_decay"] = settings.weight_decay
-    saved = full_rate(job)
-    if settings.learning_rate is None or settings.learning_rate == saved:
-        tell(f"The learning rate stays {saved:g}, as in the checkpoint.")
+    saved = full_rates(job)
+    if settings.learning_rate is None or [settings.learning_rate] == saved:
+        tell(f"The learning rate stays {rates_in_words(saved)}, as in the checkpoint.")
     else:
         set_full_rate(job, settings.learning_rate)
-        tell(f"The learning rate changes from {saved:g} to {settings.learning_rate:g}.")
+        tell(f"The learning rate changes from {rates_in_words(saved)} to {settings.learning_rate:g}.")
+
+
+def rates_in_words(rates: list[float]) -> str:
+    """Name the learning rate of a pretrained model's weights, and that of its new head if it has its own."""
+    return f"{rates[0]:g}" if len(rates) == 1 else f"{rates[0]:g} ({rates[1]:g} for the new head)"

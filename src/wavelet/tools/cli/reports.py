@@ -22,6 +22,7 @@ from wavelet.planning.simulation.recorder import record_workloads
 from wavelet.planning.simulation.workload import Workload
 from wavelet.tools.cli.options import first_batches, num_threads
 from wavelet.tools.cli.tradeoff import copy_of, measure_tradeoff
+from wavelet.tools.cli.training import switches_of
 from wavelet.tools.report.frontier import Point
 from wavelet.tools.report.machine import machine, versions
 from wavelet.tools.report.page import Page, RunSummary, render_page
@@ -80,10 +81,10 @@ def page_of_run(
 
 
 def _usages(job: Job, schedule: Schedule) -> dict[str, Usage]:
-    """Record the memory and the busy cores of one and two waves on a copy, which skips tokens if the run did."""
+    """Record the memory and the busy cores of one and two waves on a copy, with the run's skipping and kernels."""
     batches = list(islice(cycle(first_batches(job, _NUM_RECORDED)), _NUM_RECORDED))
     with measuring("the memory and the busy cores of one wave and of two"), copy_of(job) as copied:
-        return usage_of_waves(copied, batches, skip=schedule.computed < 1)
+        return usage_of_waves(copied, batches, **switches_of(schedule))
 
 
 def _frontier(job: Job, found: Profile, batch: Any, plan: Plan) -> list[Point]:

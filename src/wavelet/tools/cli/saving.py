@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import sys
 import tempfile
+import warnings
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
 from typing import Any
@@ -12,7 +14,9 @@ from typing import Any
 from wavelet._utils.text.warnings import CheckpointWarning, warn
 from wavelet.checkpoints import CheckpointError, Checkpoints
 from wavelet.jobs import Job
+from wavelet.jobs.best_epoch import BestEpoch
 from wavelet.jobs.data.image_files import ImageDecoding
+from wavelet.jobs.learning_rate import merge_groups
 from wavelet.jobs.loops import WavesLoop
 from wavelet.jobs.position import LoaderPosition
 from wavelet.jobs.pretrained import PretrainedJob
@@ -21,11 +25,24 @@ from wavelet.tools.cli.ranks import speaker
 from wavelet.tools.cli.signals import StopSignal, Terminated
 from wavelet.tools.report.progress import tell
 
+_GROUPS = "parameter groups"
 _HOW_TO_RESUME = "To continue, repeat the command with --resume auto"
 _CHANGED_CHOICES_WARNING = (
     "the saved run wrote a second letter before choices that have their own, and this release does not. The run goes "
     "on with the same examples in the new form. To train on one form only, start afresh."
 )
+
+
+def adopt_saved_groups(job: Job, folder: Path, resume: int | str) -> None:
+    """Take a new head's own parameter group away if the checkpoint has none. Call this before the engine is made."""
+    if resume == "never" or not isinstance(job, PretrainedJob) or len(job.optimizer.param_groups) == 1:
+        return
+    # `Saver.begin` reports a checkpoint that is missing or damaged.
+    with suppress(ValueError, CheckpointError), warnings.catch_warnings(), Checkpoints(folder) as checkpoints:
+        warnings.simplefilter("ignore", CheckpointWarning)
+        saved = checkpoints.load(resume if isinstance(resume, int) else None).values.get("run", {})
+        if saved.get(_GROUPS, 1) == 1:
+            merge_groups(job)
 
 
 class Saver:
@@ -41,6 +58,7 @@ class Saver:
         keep: The number of checkpoints to keep.
         schedule: The learning-rate schedule in words, if the options ask for one.
         data: The fingerprint of the examples, if they come from ``--data``.
+        best: The weights that ``--keep-best`` has kept, which are saved too.
 
     Raises:
         CommandError: The folder cannot be written.
@@ -59,7 +77,9 @@ class Saver:
         keep: int,
         schedule: str | None,
         data: str | None,
+        best: BestEpoch | None = None,
     ) -> None:
+        settings = FINE_TUNING.get()
         self._run = {  # the settings that a resumed run must match
             "job": job.name,
             "seed": job.seed,
@@ -68,6 +88,8 @@ class Saver:
             **{name: options[name] for name in ("update", "waves", "accumulate", "resync", "compile")},
             "learning-rate schedule": schedule,
             "data": data,
+            "--image-size": settings.image_size if settings else None,
+            "--keep-best": True if best else None,
         }
         with refusing(ValueError):
             self._checkpoints = Checkpoints(folder, keep=keep)
@@ -84,6 +106,10 @@ class Saver:
         self._saved: int | None = None
         self._end: int | None = None  # the last step of any rank, if the ranks' loaders differ in length
         self._stop = stop
+        self._num_groups = len(job.optimizer.param_groups)
+        self._parts: dict[str, Any] = {"engine": loop.engine, "batches": self.position}
+        if best is not None:
+            self._parts["best"] = best
         self._pixel_reader = job.pixel_reader if isinstance(job, PretrainedJob) else None
 
     def begin(self, resume: int | str, *, force: bool) -> bool:
@@ -110,7 +136,7 @@ class Saver:
             if newest is None and not isinstance(resume, int):
                 return False
             parts: dict[str, Any]
-            for parts in ({}, {"engine": self._loop.engine, "batches": self.position}):  # validate, then restore
+            for parts in ({}, self._parts):  # validate, then restore
                 found = self._checkpoints.load(resume if isinstance(resume, int) else None, **parts)
                 self._check(found.step, found.values.get("run", {}))
             self._resume_reading(found.values.get("run", {}))
@@ -178,10 +204,10 @@ class Saver:
     def _save(self) -> None:
         self._loop.submit()
         engine = self._loop.engine
-        run = {**self._run, "waves": engine.waves, "update": engine.update}
+        run = {**self._run, "waves": engine.waves, "update": engine.update, _GROUPS: self._num_groups}
         if self._pixel_reader:
             run["image decoding"] = self._pixel_reader.decoding._asdict()
-        self._checkpoints.save(self.num_batches, engine=engine, batches=self.position, run=run)
+        self._checkpoints.save(self.num_batches, **self._parts, run=run)
         self._saved = self.num_batches
 
     def _resume_reading(self, saved: dict[str, Any]) -> None:

@@ -45,6 +45,7 @@ from wavelet.tools.cli.recipe import (
     ScheduleOption,
     Validate,
     ValidateOption,
+    rates_in_words,
     resume_learning_rate,
 )
 from wavelet.tools.cli.signals import StopSignal, Terminated
@@ -155,6 +156,9 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
     adapter_only: Annotated[
         bool, typer.Option("--adapter-only", help="Save the LoRA adapters without the pretrained weights.")
     ] = False,
+    keep_best: Annotated[
+        bool, typer.Option("--keep-best", help="Save the epoch with the best validation, and not the last.")
+    ] = False,
     save: Save = None,
     every: Every = None,
     resume: Resume = "never",
@@ -170,6 +174,8 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
     """
     keeps_weights = model is not None or save is not None
     _check_adapter_only(adapter_only, model)
+    if keep_best and (model is None or validate is ValidateOption.end):
+        raise CommandError("--keep-best saves the best of the validated epochs: give --output, and no --validate end")
     if brief_report and report is None:
         raise CommandError("--brief-report shortens a report: give --report FILE too")
     if not is_first():  # rank 0 writes the files
@@ -201,10 +207,11 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
     data = read_and_show_data(job)
     with in_phase(Phase.IMPORTING):  # only now, since it takes seconds
         from wavelet.engine.common.validation import MAX_WAVES
+        from wavelet.jobs.best_epoch import BestEpoch
         from wavelet.jobs.loops import WavesLoop
         from wavelet.jobs.metrics import Validator
         from wavelet.tools.cli import train_results, training
-        from wavelet.tools.cli.saving import Saver
+        from wavelet.tools.cli.saving import Saver, adopt_saved_groups
         from wavelet.waves.memory.plan import BudgetError
 
     options["waves"] = _count("--waves", waves, MAX_WAVES)
@@ -227,6 +234,11 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
     _show_loaded(loaded, has_shown_data=data is not None)
     if adapter_only:
         check_adapter_suffices(loaded)
+    if keep_best and loaded.validation is None:
+        raise CommandError("--keep-best compares validations, and the job has no data for them: give it some")
+    best = BestEpoch(loaded.model) if keep_best else None
+    if save is not None:
+        adopt_saved_groups(loaded, save, resume_from)
     loaded, schedule = recipe.applied_to(loaded, training.num_steps(loaded, steps, epochs), accumulate)
     if dry_run:
         tell(f"The job {loaded.name} loads, with {loaded.samples_per_batch} samples per batch.")
@@ -251,8 +263,9 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
             keep=keep,
             schedule=schedule,
             data=data.fingerprint() if data else None,
+            best=best,
         )
-        _begin(saver, loaded, resume_from, force=force)
+    _begin(saver, loaded, resume_from, force=force)
     validator = Validator(loaded, None if plain or no_fast_evaluation else options)
     validates_epochs = is_pretrained(job) if validate is None else validate is ValidateOption.epochs
     with stop if keeps_weights else contextlib.nullcontext():
@@ -265,7 +278,8 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
                 epochs,
                 record=bool(page or traced),
                 validator=validator,
-                validates_epochs=validates_epochs,
+                validates_epochs=validates_epochs or keep_best,
+                best=best,
                 stop=stop,
                 phases=phases,
                 saver=saver,
@@ -273,6 +287,11 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
         if output is not None:
             _write_model(loaded, output, outcome.fields["steps"], stop)
     outcome = training.validate(loaded, validator, outcome, stop)
+    if best and output and outcome.metrics and best.beats(outcome.metrics):
+        best.restore()
+        output.write(loaded)
+        tell(f"The model was better after step {best.step}, so {output.path} now has those weights.")
+        outcome = training.validate(loaded, validator, outcome.going_back_to(best.step), stop)
 
     options |= train_results.decided(loop, outcome)
     if target:  # before anything is printed, which can fail
@@ -291,7 +310,7 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
         if page or traced:
             assert isinstance(loop, WavesLoop)  # --plain excludes --report and --trace
             train_results.draw(loaded, loop.engine, outcome, page, traced, compares=not brief_report)
-    if is_pretrained(job) and not (steps or epochs):
+    if is_pretrained(job) and not (steps or epochs or outcome.predicts_one_class):
         needs_force = any((output, target, page, traced, save))  # another run would overwrite their files
         num_steps, accuracy = training.num_steps(loaded, steps, epochs), outcome.fields["validation_accuracy"]
         train_results.advise_more_epochs(num_steps, accumulate, accuracy, needs_force=needs_force)
@@ -301,10 +320,14 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
         raise outcome.failure
 
 
-def _begin(saver: Saver, job: Job, resume: int | str, *, force: bool) -> None:
-    if saver.begin(resume, force=force):
+def _begin(saver: Saver | None, job: Job, resume: int | str, *, force: bool) -> None:
+    from wavelet.jobs.learning_rate import full_rates
+
+    if saver is not None and saver.begin(resume, force=force):
         tell(f"Resuming after step {saver.num_batches}.")
         resume_learning_rate(job, FINE_TUNING.get())
+    elif FINE_TUNING.get() and len(rates := full_rates(job)) > 1:
+        tell(f"The learning rate is {rates_in_words(rates)}.")
 
 
 def _show_loaded(job: Job, *, has_shown_data: bool) -> None:

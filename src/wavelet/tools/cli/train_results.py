@@ -11,6 +11,7 @@ from wavelet.engine import Wavelet
 from wavelet.jobs import Job
 from wavelet.jobs.loops import Loop, WavesLoop
 from wavelet.jobs.pretrained import PretrainedJob
+from wavelet.tools.cli.class_errors import show_class_errors
 from wavelet.tools.cli.options import CommandError, about, first_batches
 from wavelet.tools.cli.ranks import num_ranks
 from wavelet.tools.cli.training import NUM_FINAL_LOSSES, TrainingResult, replay
@@ -18,6 +19,7 @@ from wavelet.tools.report.losses import Losses
 from wavelet.tools.report.outputfile import OutputFile
 from wavelet.tools.report.progress import tell
 
+_NUM_ERRORS_SHOWN = 3
 _FEW_UPDATES = 50
 """A rule of thumb. After this many updates on Banking77, MiniLM has less than half the accuracy of a full epoch."""
 _HIGH_ACCURACY = 0.95  # which leaves more epochs little to gain
@@ -101,7 +103,7 @@ def _losses(fields: dict[str, Any]) -> Losses:
     num_before = fields["resumed_from"] or 0
     validation = {result["step"]: result["loss"] for result in fields["validations"]}
     if fields["validation_loss"] is not None:
-        validation[num_before + fields["steps"]] = fields["validation_loss"]
+        validation[fields.get("best_step", num_before + fields["steps"])] = fields["validation_loss"]
     return Losses(dict(enumerate(fields["losses"], num_before + 1)), validation)
 
 
@@ -143,6 +145,8 @@ def show_result(job: Job, loop: Loop, options: dict[str, Any], outcome: Training
         print(f"Schedule: {options['schedule']}")
     if engine:
         _show_sending(engine)
+    if outcome.metrics and outcome.metrics.matrix:
+        show_class_errors(outcome.metrics.matrix, _NUM_ERRORS_SHOWN)
 
 
 def advise_more_epochs(num_steps: int | None, accumulate: int, accuracy: float | None, *, needs_force: bool) -> None:

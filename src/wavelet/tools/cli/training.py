@@ -16,8 +16,9 @@ from wavelet._utils.text.tables import significant
 from wavelet._utils.text.warnings import WaveletWarning, warn
 from wavelet.exchange import Alone
 from wavelet.jobs import Job
+from wavelet.jobs.best_epoch import BestEpoch
 from wavelet.jobs.loops import Loop, WavesLoop, drive, warmup_batches
-from wavelet.jobs.metrics import Validator
+from wavelet.jobs.metrics import Metrics, Validator
 from wavelet.jobs.position import LoaderPosition
 from wavelet.tools.cli.ranks import all_began_alike, is_first, noted, num_ranks
 from wavelet.tools.cli.saving import Saver
@@ -27,6 +28,8 @@ from wavelet.tools.report.machine import peak_resident_bytes
 from wavelet.tools.report.phase_log import PhaseLog, Stopwatch
 from wavelet.tools.report.progress import Bar, LossLog, measuring
 from wavelet.tools.report.timeline import TimelineSpan, measured_spans
+from wavelet.waves.kernels.registry import KERNELS
+from wavelet.waves.ledger import DROPOUT
 from wavelet.waves.memory.plan import Plan
 from wavelet.waves.schedules import Schedule
 
@@ -50,12 +53,27 @@ class TrainingResult:
         spans: The timeline of the recorded batches, for a report or a trace.
         schedule: The schedule that most batches ran, since a short last batch may differ. None for the plain loop.
         failure: The exception that ended the final validation. It is raised only after the results are written.
+        metrics: The result of the final validation.
     """
 
     fields: dict[str, Any]
     spans: list[TimelineSpan]
     schedule: Schedule | None
     failure: Exception | None = None
+    metrics: Metrics | None = None
+
+    @property
+    def predicts_one_class(self) -> bool:
+        """Whether the final validation took all examples for one class, although they have several."""
+        return bool(self.metrics and self.metrics.matrix and self.metrics.matrix.only_prediction())
+
+    def going_back_to(self, step: int | None) -> TrainingResult:
+        """Move the final validation to the earlier ones, since the weights after ``step`` replace the last weights."""
+        assert self.metrics is not None
+        last = {"step": (self.fields["resumed_from"] or 0) + self.fields["steps"], **self.metrics.numbers()}
+        unknown = {f"validation_{name}": None for name in self.metrics.numbers()}
+        changed = {**unknown, "validations": [*self.fields["validations"], last], "best_step": step}
+        return replace(self, fields=self.fields | changed, metrics=None)
 
 
 class _Cancelled(Exception):
@@ -82,7 +100,10 @@ class _EpochValidation:
         results: The ``step`` and the `Metrics` of each validation so far.
     """
 
-    def __init__(self, job: Job, validator: Validator, loop: Loop, stop: StopSignal, phases: PhaseLog) -> None:
+    def __init__(
+        self, job: Job, validator: Validator, loop: Loop, stop: StopSignal, phases: PhaseLog, best: BestEpoch | None
+    ) -> None:
+        self._best = best
         self._validator = validator
         self.results: list[dict[str, Any]] = []
         self._job, self._loop, self._stop, self._phases = job, loop, stop, phases
@@ -106,8 +127,10 @@ class _EpochValidation:
         except Exception as error:  # a failed validation must not lose the training so far
             warn(f"the validation {moment} has failed, and the run goes on: {error!r}", WaveletWarning)
             return
-        self.results.append({"step": step, **metrics._asdict()})
-        named = zip(("loss", "accuracy", "macro F1"), metrics, strict=True)
+        self.results.append({"step": step, **metrics.numbers()})
+        if self._best is not None and step:
+            self._best.offer(step, metrics)
+        named = zip(("loss", "accuracy", "macro F1"), metrics.numbers().values(), strict=True)
         shown = ", ".join(f"{name} {significant(value)}" for name, value in named if value is not None)
         self._phases.tell(f"Validation {moment}: {shown}")
 
@@ -125,6 +148,7 @@ def run(
     stop: StopSignal,
     phases: PhaseLog,
     saver: Saver | None = None,
+    best: BestEpoch | None = None,
 ) -> TrainingResult:
     """Train until the end or until `stop`. The clock starts after the warm-up and the batches that are recorded."""
     position, source = _batches(job, loop, None if steps else epochs or 1, stop, saver)
@@ -132,7 +156,7 @@ def run(
     if isinstance(loop, WavesLoop):
         source = _counting(source, loop, schedules)
     before = saver.num_batches if saver else 0
-    validation = _EpochValidation(job, validator, loop, stop, phases)
+    validation = _EpochValidation(job, validator, loop, stop, phases, best)
     if validates_epochs:
         source = validation.between(source, position, before)
     left = max(0, steps - before) if steps else None
@@ -145,7 +169,10 @@ def run(
         losses.append(loss)
         rate = len(losses) * job.samples_per_batch / whole_run.outside_phases()
         bar.update(before + len(losses), f"loss {significant(loss)}  {significant(rate)} samples/s")
-        log.add(before + len(losses), loss, rate * num_ranks())
+        step = before + len(losses)
+        # A loss is read some batches late, and its line must not follow the validation of a later step.
+        is_overtaken = bool(validation.results) and step <= validation.results[-1]["step"]
+        log.add(step, loss, rate * num_ranks(), may_write=not is_overtaken)
 
     with Bar(job.name, total) as bar, phases.shown_on(bar), loop:
         bar.update(before)
@@ -247,8 +274,8 @@ def validate(job: Job, validator: Validator, trained: TrainingResult, stop: Stop
         return replace(trained, failure=Terminated(signal.SIGINT, cancelled))
     except Exception as error:
         return replace(trained, failure=error)
-    results = {f"validation_{name}": value for name, value in metrics._asdict().items()}
-    return replace(trained, fields=trained.fields | results)
+    results = {f"validation_{name}": value for name, value in metrics.numbers().items()}
+    return replace(trained, fields=trained.fields | results, metrics=metrics)
 
 
 def most_common(schedules: Counter[Schedule]) -> Schedule | None:
@@ -268,13 +295,22 @@ def _counting(source: Iterator[Any], loop: WavesLoop, schedules: Counter[Schedul
             schedules[loop.engine.schedule] += 1
 
 
+def switches_of(schedule: Schedule) -> dict[str, bool]:
+    """Return the engine's arguments that turn on the skipping and the kernels of a schedule, and no others."""
+    switches = {"skip": schedule.computed < 1, "fast_dropout": DROPOUT.value in schedule.rewritten}
+    for kernel in KERNELS:
+        if kernel.option is not None:
+            switches[kernel.option] = switches.get(kernel.option, False) or kernel.feature.value in schedule.rewritten
+    return switches
+
+
 def replay(job: Job, batch: Any, schedule: Schedule, update: str, accumulate: int) -> tuple[Plan, list[TimelineSpan]]:
-    """Record a copy of the job on one batch, with a finished run's rule and numbers of microbatches and waves.
+    """Record a copy of the job on one batch, with a finished run's rule, microbatches, waves and kernels.
 
     Only an engine with a budget records its blocks, but a budget can change how batches are split. So the real run is
     never given a budget for this purpose. The copy gets a budget so large that no wave waits.
     """
-    options: dict[str, Any] = {"microbatches": schedule.microbatches, "trim": schedule.trimmed}
+    options: dict[str, Any] = {"microbatches": schedule.microbatches, "trim": schedule.trimmed, **switches_of(schedule)}
     if update != "synchronous":  # under a budget, an asynchronous rule uses the paper's schedule
         options = {"update": update, "accumulate": accumulate}
     budget = f"{schedule.waves + 1}x"

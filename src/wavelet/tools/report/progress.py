@@ -50,11 +50,12 @@ class LossLog:
         self._step, self._rate = 0, 0.0
         self._written_at: float | None = None
 
-    def add(self, step: int, loss: float, samples_per_second: float) -> None:
+    def add(self, step: int, loss: float, samples_per_second: float, *, may_write: bool = True) -> None:
         """Take note of a step, and write a line if it is the first or one is due."""
         self._losses.append(loss)
         self._step, self._rate = step, samples_per_second
-        if self._written_at is None or time.monotonic() - self._written_at >= SECONDS_BETWEEN_LINES:
+        is_due = self._written_at is None or time.monotonic() - self._written_at >= SECONDS_BETWEEN_LINES
+        if is_due and may_write:
             self.flush()
 
     def flush(self) -> None:

@@ -125,6 +125,11 @@ class Schedule:
         """An estimate of the share of the work on tokens that trimming and skipping have saved together."""
         return 1 - self.kept * self.computed
 
+    @property
+    def is_optimized(self) -> bool:
+        """Whether the batch has run in another way than the plain loop's: split, overlapped, or on the fast path."""
+        return self.microbatches > 1 or self.trimmed or bool(self._gains())
+
     def explain(self) -> str:
         """Return a line for each of the `optimizations`, or the printed line if the batch could have none.
 
