@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 from PIL import Image
+from pyarrow import parquet
 
 from tests.jobs.conftest import remedies_in, settings_of
 from tests.jobs.data_files import MESSAGES, as_parquet, lines
@@ -189,6 +190,7 @@ def test_the_template_of_the_training_does_not_silently_give_training_images():
 def test_the_images_of_a_parquet_file_are_not_held_in_memory():
     images = [os.urandom(20_000) for _ in range(1000)]
     write(files={"a.parquet": as_parquet([{"image": {"bytes": image, "path": "a.png"}} for image in images])})
+    parquet.write_table(parquet.read_table("a.parquet"), "a.parquet", row_group_size=100)  # as the Hub stores images
     tracemalloc.start()
     try:
         rows = unlabelled(FOR_IMAGES, "a.parquet").rows

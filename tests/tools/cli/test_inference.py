@@ -38,7 +38,7 @@ def test_evaluate_repeats_the_figures_of_train(task):
     scores = json.loads(Path("scores.json").read_text())
     assert scores["examples"] == 12
     for name in ("loss", "accuracy", "macro_f1"):
-        assert scores[name] == pytest.approx(result[f"validation_{name}"], rel=1e-4)
+        assert scores[name] == pytest.approx(result[f"validation_{name}"], abs=1e-5)
 
 
 @pytest.mark.parametrize("task", ["classes", "pairs", "decoder", "scores"])
