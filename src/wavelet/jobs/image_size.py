@@ -27,8 +27,11 @@ def common_shape(source: str, processor: Any) -> tuple[int, ...]:
     return shapes.pop()
 
 
-def load_processor(source: str, image_size: int | None) -> Any:
-    """Load a model's image processor. With an ``image_size``, it crops the same part of an image at that size."""
+def load_processor(source: str, config: Any, image_size: int | None) -> Any:
+    """Load a model's image processor. With an ``image_size``, it crops the same part of an image at that size.
+
+    The model's ``config`` is updated if it holds the processor's settings, as that of a timm model does.
+    """
     processor = from_pretrained("AutoImageProcessor", source)
     if image_size is None:
         return processor
@@ -39,7 +42,11 @@ def load_processor(source: str, image_size: int | None) -> Any:
         for name in ("size", "crop_size")
         if isinstance(stored.get(name), dict)
     }
-    processor = from_pretrained("AutoImageProcessor", source, **sizes)
+    if hasattr(config, "pretrained_cfg"):
+        config.pretrained_cfg["input_size"] = [config.pretrained_cfg["input_size"][0], image_size, image_size]
+        processor = type(processor)(config.pretrained_cfg)
+    else:
+        processor = from_pretrained("AutoImageProcessor", source, **sizes)
     if min(common_shape(source, processor)[1:]) != image_size:
         raise ValueError(f"The image processor of {source} has a fixed size: leave out --image-size.")
     return processor
@@ -59,7 +66,7 @@ def fitted_to(model: nn.Module, shape: tuple[int, ...]) -> nn.Module:
             if resized is None:
                 raise
             return _tried(resized, shape)
-    except (ValueError, RuntimeError) as error:
+    except (ValueError, RuntimeError, AssertionError) as error:
         cause = str(error).strip().partition("\n")[0]
         raise ValueError(f"The model does not take this --image-size ({cause}): give another, or none.") from error
 

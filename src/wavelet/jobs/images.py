@@ -13,6 +13,7 @@ from wavelet.jobs.batches import num_ranks, own_rank
 from wavelet.jobs.data.image_files import ImageSource
 from wavelet.jobs.datafile import Examples
 from wavelet.jobs.image_size import common_shape, fitted_to, load_processor
+from wavelet.jobs.learning_rate import DefaultRates
 from wavelet.jobs.pixels import PixelReader
 from wavelet.jobs.pretrained import (
     PretrainedJob,
@@ -28,6 +29,10 @@ from wavelet.jobs.settings import FineTuning, TrainingData, held_out_from
 
 _RATE_WITH_BATCH_NORM, _RATE_WITHOUT = 1e-4, 1e-5
 """The learning rates of pretrained weights. A ResNet bears a rate at which DINOv2 forgets what it has learned."""
+_HEAD_RATE = 2e-3
+"""The learning rate of a new head. ``benchmarks/speed/learning_rates`` compares these three rates with others."""
+_ONE_RATE = 2e-4
+"""The learning rate of all weights until the job's ``default_rates`` are applied."""
 _MIN_DRAFT_SIZE = 512
 """A JPEG with a side of less than twice this size is quick to decode in full, and so keeps a pipeline's pixels."""
 
@@ -64,7 +69,7 @@ def image_job(
         ImportError: transformers is not installed.
     """
     config = configuration(source, data.examples, settings)
-    processor = load_processor(source, settings.image_size)
+    processor = load_processor(source, config, settings.image_size)
     _, height, width = shape = common_shape(source, processor)
     reader = PixelReader(processor, data.examples.decoding._replace(draft_size=_draft_size(processor, height, width)))
 
@@ -83,7 +88,7 @@ def image_job(
     training = LabelledImages(samples, reader)
     return PretrainedJob(
         model,
-        adamw(model, settings, default_rate=rate, head=head),
+        adamw(model, settings, default_rate=_ONE_RATE),
         classification_loss,
         DataLoader(training, size, sampler=DistributedSampler(training, num_ranks(), own_rank(), seed=seed)),
         validation=DataLoader(LabelledImages(validation, reader), size) if validation else None,
@@ -94,6 +99,7 @@ def image_job(
         image_processor=processor,
         pixel_reader=reader,
         reading=ReadingRecord.of(data, settings),
+        default_rates=DefaultRates(rate, _HEAD_RATE, head),
         summary=data.summary(),
         tokenized=[f"The model's image processor gives each image {width} × {height} pixels."],
     )

@@ -1,14 +1,42 @@
-"""Learning-rate schedules with a warm-up, and changing the rate of a run that is under way."""
+"""The learning rates of a job: their defaults, schedules with a warm-up, and changes in a run that is under way."""
 
 from __future__ import annotations
 
 import math
+from collections.abc import Collection
 from dataclasses import dataclass
 
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LambdaLR
 
 from wavelet.jobs.job import Job
+
+
+@dataclass(frozen=True)
+class DefaultRates:
+    """The learning rates that ``wavelet train`` gives to a classifier if the user names none.
+
+    A job is made with one parameter group, so that optimizer states which programs have saved for it keep loading.
+
+    Args:
+        pretrained: The learning rate of the pretrained weights.
+        head: The learning rate of the new head. It has everything to learn, so this rate is higher.
+        head_names: The names of the randomly initialized weights, if there are any.
+    """
+
+    pretrained: float
+    head: float
+    head_names: Collection[str]
+
+    def apply_to(self, job: Job) -> None:
+        """Set the rates, and move the head into a second group. The job must not have a scheduler or an engine yet."""
+        (group,) = job.optimizer.param_groups
+        in_head = {id(weight) for name, weight in job.model.named_parameters() if name in self.head_names}
+        head = [weight for weight in group["params"] if id(weight) in in_head]
+        group["params"] = [weight for weight in group["params"] if id(weight) not in in_head]
+        group["lr"] = self.pretrained
+        if head:
+            job.optimizer.add_param_group({"params": head, "lr": self.head})
 
 
 @dataclass(frozen=True)
@@ -47,13 +75,6 @@ class RateSchedule:
 def full_rates(job: Job) -> list[float]:
     """Return the distinct learning rates of the job's parameter groups in their order, before any schedule."""
     return list(dict.fromkeys(float(group.get("initial_lr", group["lr"])) for group in job.optimizer.param_groups))
-
-
-def merge_groups(job: Job) -> None:
-    """Put all weights into the optimizer's first group, as the releases up to 0.6.0 had them in their checkpoints."""
-    groups = job.optimizer.param_groups
-    groups[0]["params"] = [parameter for parameter in job.model.parameters() if parameter.requires_grad]
-    del groups[1:]
 
 
 def set_full_rate(job: Job, rate: float) -> None:

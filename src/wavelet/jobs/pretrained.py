@@ -24,6 +24,7 @@ from wavelet.jobs.datafile import Examples
 from wavelet.jobs.hub import ModelUnavailable as ModelUnavailable  # noqa: PLC0414  # released under this path too
 from wavelet.jobs.hub import from_pretrained, quiet_transformers, require
 from wavelet.jobs.job import Evaluation, Job, evaluate, set_seeds
+from wavelet.jobs.learning_rate import DefaultRates
 from wavelet.jobs.lora import with_lora as with_lora  # noqa: PLC0414  # likewise
 from wavelet.jobs.pixels import PixelReader
 from wavelet.jobs.reading_record import ReadingRecord
@@ -35,8 +36,8 @@ from wavelet.jobs.tokens import IGNORED, Sample, collate, describe, tokenize
 _MAX_LENGTH = 512
 _RGB = 3
 _WEIGHT_DECAY = 0.01
-_HEAD_RATE = 2e-3
-"""A new head has everything to learn, whereas a rate this high would destroy pretrained features."""
+_RATE, _HEAD_RATE = 5e-5, 2e-3
+"""The learning rates of a text model and of its new head; ``benchmarks/speed/learning_rates`` compares others."""
 CLASSES_FILE = "classes.json"
 """The file that lists a classifier's classes beside a saved adapter, which lacks the model's configuration."""
 
@@ -55,6 +56,7 @@ class PretrainedJob(Job):
         frozen_at_random: The names of the frozen, randomly initialized parameters, which a saved adapter would lack.
         pixel_reader: What turns the images of the loaders into tensors.
         reading: How the data was read. It is saved with the model's order of classes and the decoding in use.
+        default_rates: The learning rates for ``wavelet train`` without ``--lr``, or None to keep the optimizer's.
     """
 
     tokenizer: Any = None
@@ -67,6 +69,7 @@ class PretrainedJob(Job):
     frozen_at_random: Sequence[str] = ()
     pixel_reader: PixelReader | None = None
     reading: ReadingRecord | None = None
+    default_rates: DefaultRates | None = None
 
     @property
     def classes(self) -> list[str]:
@@ -180,6 +183,7 @@ def text_job(
         has_pairs=bool(examples.pairs),
         frozen_at_random=_frozen_among(new_weights, model),
         reading=ReadingRecord.of(data, settings, int(tokenizer.model_max_length)),
+        default_rates=DefaultRates(_RATE, _HEAD_RATE, new_weights) if examples.labels and not settings.lora else None,
     )
 
 
@@ -232,22 +236,12 @@ def default_batch_size(task: str, *, takes_images: bool) -> int:
     return 8 if task == "lm" else 32
 
 
-def adamw(
-    model: nn.Module, settings: FineTuning, *, default_rate: float = 5e-5, head: Collection[str] = ()
-) -> torch.optim.Optimizer:
-    """Return AdamW over the trainable parameters, with the choice of kernel left to torch.
-
-    Args:
-        default_rate: The learning rate of pretrained weights, unless the settings have one for all weights.
-        head: The names of randomly initialized weights. They form a second group, with a higher default rate.
-    """
+def adamw(model: nn.Module, settings: FineTuning, *, default_rate: float = _RATE) -> torch.optim.Optimizer:
+    """AdamW over the trainable parameters, with the choice of kernel left to torch."""
     rate = settings.learning_rate or (2e-4 if settings.lora else default_rate)
     decay = _WEIGHT_DECAY if settings.weight_decay is None else settings.weight_decay
-    trained = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
-    groups: list[dict[str, Any]] = [{"params": [trained[name] for name in trained if name not in head]}]
-    if new := [trained[name] for name in trained if name in head]:
-        groups.append({"params": new, "lr": settings.learning_rate or _HEAD_RATE})
-    return torch.optim.AdamW(groups, lr=rate, weight_decay=decay)
+    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    return torch.optim.AdamW(trained, lr=rate, weight_decay=decay)
 
 
 def classification_loss(model: nn.Module, batch: dict[str, Tensor]) -> Any:

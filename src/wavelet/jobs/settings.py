@@ -83,7 +83,8 @@ class FineTuning:
             examples, is held out.
         task: ``"classification"``, ``"regression"`` or ``"lm"``; by default the columns decide.
         lora: The rank of LoRA adapters; by default all weights train.
-        learning_rate: AdamW's learning rate for all weights. By default a new head for images has a higher one.
+        learning_rate: AdamW's learning rate for all weights; by default 5e-5, or 2e-4 with LoRA or images. Without it,
+            ``wavelet train`` applies a classifier's ``default_rates`` instead.
         max_length: The number of tokens at which texts are truncated; by default the model's limit, at most 512.
         pair_column: The column with the second text of a pair, or with a text that is appended to the prompt.
         answer_column: The column with the text to generate, which is all that the loss covers.

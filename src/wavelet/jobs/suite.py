@@ -70,7 +70,8 @@ def named_job(name: str, given: FineTuning | None, *, seed: int, batch_size: int
     if name == "distilbert-unpadded":
         assert settings.max_length is not None
         examples = _joined(examples, settings.max_length)
-    return replace(text_job(entry.model, examples, settings, seed=seed, batch_size=batch_size), name=name)
+    job = text_job(entry.model, examples, settings, seed=seed, batch_size=batch_size)
+    return replace(job, name=name, default_rates=None)  # a benchmark job trains alike in every command
 
 
 def docstrings() -> Examples:

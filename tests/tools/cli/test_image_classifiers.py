@@ -111,7 +111,7 @@ def test_a_run_of_release_0_6_resumes_with_its_own_pixels_and_learning_rate(monk
 
     with monkeypatch.context() as patch:
         patch.setattr("wavelet.jobs.pixels.open_image", lambda path, _: open_image(path))
-        patch.setattr("wavelet.jobs.images.adamw", lambda model, *_, **__: torch.optim.AdamW(model.parameters(), 2e-4))
+        patch.setattr("wavelet.jobs.images.DefaultRates", lambda *_: None)
         patch.setattr(Checkpoints, "save", save_as_released)
         whole = train("--steps 3")
         train("--steps 1 --save run")
@@ -162,15 +162,42 @@ def test_a_vit_at_another_size_computes_what_transformers_interpolates():
     torch.testing.assert_close(job.model.vit(pixels).last_hidden_state, wanted.last_hidden_state)
 
 
-def test_only_a_new_head_has_its_own_rate_and_an_explicit_rate_is_for_all_weights():
+def first_changes(model, arguments=""):
+    """Adam's first step moves each weight by its learning rate."""
+    before = load(model, fine_tuning=FineTuning("digits")).model.named_parameters()
+    command = f"train {model} --data digits --plain --steps 1 --weight-decay 0 --output {model}-next --force"
+    assert run(f"{command} {arguments}".split()) == 0
+    after = hf.AutoModelForImageClassification.from_pretrained(f"{model}-next").state_dict()
+    changes = {name: (after[name] - weight).abs().max().item() for name, weight in before}
+    return [max(changes[name] for name in changes if ("classifier" in name) == is_head) for is_head in (False, True)]
+
+
+@pytest.mark.parametrize(("model", "rate"), [("resnet", 1e-4), ("vit", 1e-5)])
+def test_only_a_new_head_has_its_own_rate_and_an_explicit_rate_is_for_all_weights(model, rate):
+    save_vit()
+    assert first_changes(model) == pytest.approx([rate, 2e-3], rel=0.02)
+    assert first_changes(f"{model}-next") == pytest.approx([rate, rate], rel=0.02)
+    assert first_changes(model, "--lr 0.5") == pytest.approx([0.5, 0.5], rel=0.02)
+
+
+def test_a_loaded_job_takes_the_optimizer_state_that_a_program_for_0_6_has_saved():
     job = load("resnet", fine_tuning=FineTuning("digits"))
-    body, head = job.optimizer.param_groups
-    assert list(map(id, head["params"])) == list(map(id, job.model.classifier.parameters()))
-    assert head["lr"] > body["lr"]
-    job.save_pretrained(Path("out"))
-    assert len(load("out", fine_tuning=FineTuning("digits")).optimizer.param_groups) == 1
-    job = load("resnet", fine_tuning=FineTuning("digits", learning_rate=0.5))
-    assert {group["lr"] for group in job.optimizer.param_groups} == {0.5}
+    job.optimizer.load_state_dict(torch.optim.AdamW(job.model.parameters(), 0.3).state_dict())
+    assert [group["lr"] for group in job.optimizer.param_groups] == [0.3]
+
+
+@pytest.mark.parametrize(
+    ("first", "then", "message"),
+    [
+        ("", "", "for the new head), as in the checkpoint"),
+        ("", "--lr 0.1", "for the new head) to 0.1."),
+        ("--lr 0.1", "", "stays 0.1, as in the checkpoint"),
+    ],
+)
+def test_a_resumed_run_keeps_its_rates_unless_it_is_given_one(first, then, message, capsys):
+    train(f"--waves 1 --steps 1 --lr-warmup 2 --save run --resume auto {first}")
+    train(f"--waves 1 --steps 2 --lr-warmup 2 --save run --resume auto {then}")
+    assert message in capsys.readouterr().out
 
 
 def test_a_model_that_predicts_one_class_gets_a_warning_and_no_advice_for_more_epochs(capsys):

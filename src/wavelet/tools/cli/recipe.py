@@ -6,6 +6,7 @@ import enum
 import math
 import re
 from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -104,6 +105,19 @@ class Recipe:
         import torch
 
         return torch.amp.GradScaler(next(job.model.parameters()).device.type) if self._fp16 else None
+
+
+def choose_learning_rates(job: Job, settings: FineTuning | None, save: Path | None, resume: int | str) -> None:
+    """Apply a classifier's default rates unless ``--lr`` is given. A resumed run gets the groups of its checkpoint."""
+    from wavelet.jobs.pretrained import PretrainedJob
+    from wavelet.tools.cli.saving import num_saved_groups
+
+    if settings is None or not isinstance(job, PretrainedJob) or job.default_rates is None:
+        return
+    num_groups = num_saved_groups(save, resume)
+    needs_defaults = settings.learning_rate is None if num_groups is None else num_groups > 1
+    if needs_defaults:
+        job.default_rates.apply_to(job)
 
 
 def resume_learning_rate(job: Job, settings: FineTuning | None) -> None:

@@ -16,7 +16,6 @@ from wavelet.checkpoints import CheckpointError, Checkpoints
 from wavelet.jobs import Job
 from wavelet.jobs.best_epoch import BestEpoch
 from wavelet.jobs.data.image_files import ImageDecoding
-from wavelet.jobs.learning_rate import merge_groups
 from wavelet.jobs.loops import WavesLoop
 from wavelet.jobs.position import LoaderPosition
 from wavelet.jobs.pretrained import PretrainedJob
@@ -33,16 +32,16 @@ _CHANGED_CHOICES_WARNING = (
 )
 
 
-def adopt_saved_groups(job: Job, folder: Path, resume: int | str) -> None:
-    """Take a new head's own parameter group away if the checkpoint has none. Call this before the engine is made."""
-    if resume == "never" or not isinstance(job, PretrainedJob) or len(job.optimizer.param_groups) == 1:
-        return
+def num_saved_groups(folder: Path | None, resume: int | str) -> int | None:
+    """Return the number of parameter groups in the checkpoint that the run will resume, or None if there is none."""
+    if folder is None or resume == "never":
+        return None
     # `Saver.begin` reports a checkpoint that is missing or damaged.
     with suppress(ValueError, CheckpointError), warnings.catch_warnings(), Checkpoints(folder) as checkpoints:
         warnings.simplefilter("ignore", CheckpointWarning)
         saved = checkpoints.load(resume if isinstance(resume, int) else None).values.get("run", {})
-        if saved.get(_GROUPS, 1) == 1:
-            merge_groups(job)
+        return int(saved.get(_GROUPS, 1))  # up to 0.6.0, a pretrained model had one
+    return None
 
 
 class Saver:

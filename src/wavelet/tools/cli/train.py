@@ -45,6 +45,7 @@ from wavelet.tools.cli.recipe import (
     ScheduleOption,
     Validate,
     ValidateOption,
+    choose_learning_rates,
     rates_in_words,
     resume_learning_rate,
 )
@@ -211,7 +212,7 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
         from wavelet.jobs.loops import WavesLoop
         from wavelet.jobs.metrics import Validator
         from wavelet.tools.cli import train_results, training
-        from wavelet.tools.cli.saving import Saver, adopt_saved_groups
+        from wavelet.tools.cli.saving import Saver
         from wavelet.waves.memory.plan import BudgetError
 
     options["waves"] = _count("--waves", waves, MAX_WAVES)
@@ -237,8 +238,7 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
     if keep_best and loaded.validation is None:
         raise CommandError("--keep-best compares validations, and the job has no data for them: give it some")
     best = BestEpoch(loaded.model) if keep_best else None
-    if save is not None:
-        adopt_saved_groups(loaded, save, resume_from)
+    choose_learning_rates(loaded, FINE_TUNING.get(), save, resume_from)
     loaded, schedule = recipe.applied_to(loaded, training.num_steps(loaded, steps, epochs), accumulate)
     if dry_run:
         tell(f"The job {loaded.name} loads, with {loaded.samples_per_batch} samples per batch.")
