@@ -32,7 +32,7 @@ demo: .venv/demo  ## fine-tune pretrained MiniLM for a minute or two, with the p
 # Three tests at a time, because some wait more than they compute. CI's log keeps the durations of the slowest.
 PYTEST_OPTIONS := --numprocesses 3 --dist load --maxschedchunk 1 --durations 20
 
-test: .venv/ready  ## the first tier: every mechanism and every guard once, in about five minutes
+test: .venv/ready  ## the first tier: the main mechanisms and nearly every guard once, in about five minutes
 	$(BIN)/pytest $(PYTEST_OPTIONS) --tier=first
 
 test-second-tier: .venv/ready  ## the other tests of CI

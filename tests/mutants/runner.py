@@ -145,7 +145,7 @@ def _run_tests(tests, copy, sender):
     recorder = _Recorder()
     # pytest-timeout would report a hang as a failure, so the runner keeps the time itself.
     options = ["--timeout=0", "--tb=line", "-p", "no:cacheprovider", f"--basetemp={copy / 'temporary'}"]
-    options.append("--tier=first")  # exactly as `make test` runs them
+    options.append("--tier=both")  # exactly as CI runs them
     pytest.main([*options, *tests], plugins=[recorder])
     sys.stdout.flush()
     sender.send(tuple(recorder.outcome(tests)))

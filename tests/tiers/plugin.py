@@ -1,6 +1,7 @@
 """The tiers of the suite, which pytest's option ``--tier`` selects. Without that option all cases run.
 
-1. The first tier is ``make test``: the tests that ``first_tier.txt`` lists, and each test that a mutant names.
+1. The first tier is ``make test``: the tests that ``first_tier.txt`` lists, and each test that a mutant names
+   unless that file excludes it.
 2. The second tier has all other tests, so a new one lands there. CI runs both tiers.
 3. Only ``make test-all`` runs the cases that repeat a mechanism for more model families, seeds or ranks. A test names
    those that stay in the tiers, as in ``@pytest.mark.ci_cases("bert-*", "llama-float32")``. One that runs many
@@ -50,7 +51,8 @@ def first_tier_entries():
     """Return the ids that make up the first tier. Each names a file, a test with all its cases, or one case."""
     lines = map(str.strip, FIRST_TIER.read_text(encoding="utf-8").splitlines())
     listed = {line for line in lines if line and not line.startswith("#")}
-    return listed | {mutant.test for mutant in MUTANTS}
+    excluded = {line.removeprefix("!") for line in listed if line.startswith("!")}
+    return ({line.removeprefix("!") for line in listed} | {mutant.test for mutant in MUTANTS}) - excluded
 
 
 def entries_naming(test_id):
@@ -64,7 +66,8 @@ def pytest_collection_modifyitems(config, items):
     if tier is None:
         return
     entries = first_tier_entries()
-    repeating = _only_in_test_all(items)
+    of_mutants = {mutant.test for mutant in MUTANTS}
+    repeating = {item for item in _only_in_test_all(items) if item.nodeid not in of_mutants}
 
     def tier_of(item):
         if item.nodeid in entries:  # a case that is named by itself is needed, even if it repeats another

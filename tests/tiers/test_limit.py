@@ -5,8 +5,8 @@ import pytest
 from .durations import read_durations
 from .plugin import entries_naming, first_tier_entries
 
-MAX_SECONDS = 675
-"""Three tests run at a time, so this sum takes 225 seconds. Starting and ending the run make that five minutes."""
+MAX_SECONDS = 400
+"""Most durations are from AMD EPYC cores. With this sum, the tier takes about five minutes on two slower Intel ones."""
 RENEW = "run `make durations`, or `pytest --tier=first --record-durations` with the ids of some tests"
 
 

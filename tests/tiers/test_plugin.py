@@ -1,6 +1,7 @@
 """Each test is in exactly one tier or left to ``make test-all``, and a run records the durations of its tier."""
 
 import json
+from types import SimpleNamespace
 
 import pytest
 
@@ -55,6 +56,14 @@ def test_the_second_tier_has_all_of_ci_that_the_first_lacks(run, entry, wanted):
     assert passed(run("--tier=first", first=[entry])) == wanted
     assert passed(run("--tier=second", first=[entry])) == IN_CI - wanted
     assert passed(run("--tier=both", first=[entry])) == IN_CI | wanted
+
+
+def test_the_test_of_a_mutant_can_move_to_the_second_tier(run, monkeypatch):
+    test = "test_it.py::test_families[bert]"
+    monkeypatch.setattr(plugin, "MUTANTS", [SimpleNamespace(test=test)])
+    assert passed(run("--tier=first")) == {"test_families[bert]"}
+    assert not passed(run("--tier=first", first=[f"!{test}"]))
+    assert passed(run("--tier=second", first=[f"!{test}"])) == IN_CI | {"test_families[bert]"}
 
 
 def test_without_a_tier_all_cases_run(run):
