@@ -32,17 +32,20 @@ from wavelet.jobs.pretrained import classification_loss, load_model, load_tokeni
 from wavelet.jobs.tokens import IGNORED
 from wavelet.tools.bench.scripts import print_markdown, spread
 from wavelet.tools.bench.turns import speedups, take_turns
+from wavelet.waves.refusal import Code, Feature, Refusal
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from helpers.harness import read_cases, store_case
 
 T5, T5_BATCH_SIZE = "google-t5/t5-small", 16
+UNPACKED = "Unpacked attention"
 WAYS: dict[str, dict[str, Any]] = {
     "Whole": {"microbatches": 1, "skip": True},
     "2 microbatches": {"microbatches": 2},
     "4 microbatches": {"microbatches": 4},
     "Only trimmed": {"skip": False},
+    UNPACKED: {},
     "Torch's attention": {"fast_attention": False},
     "Torch's products": {"fast_products": False},
 }
@@ -76,11 +79,21 @@ def can_be_split(model: Any, loss: Any, batch: Any) -> bool:
 def is_alternative(options: dict[str, Any], default: Any, batch: Any, *, may_split: bool) -> bool:
     """Whether these options keep the gradient, and may run the batch in another way than the default has."""
     schedule = default.schedule
+    if not options:
+        return Feature.PACKED_ATTENTION.value in schedule.rewritten
     if "fast_attention" in options:
         return "fast attention" in schedule.rewritten
     if "fast_products" in options:
         return "fast products" in schedule.rewritten
     return may_split and options.get("microbatches", 1) <= num_samples(batch)
+
+
+def refuse_packed_attention(engine: Any) -> None:
+    """Make an engine give padded tensors to the attention kernel, for which it has no option."""
+    parts = engine.runtime.chooser.fast_paths.parts
+    usual = parts.refusals
+    refusal = Refusal(Code.NOT_FASTER, "the benchmark turns it off")
+    parts.refusals = lambda **conditions: {**usual(**conditions), Feature.PACKED_ATTENTION: refusal}
 
 
 def measure(name: str, data: str, rounds: int) -> dict[str, list[Any]]:
@@ -94,6 +107,7 @@ def measure(name: str, data: str, rounds: int) -> dict[str, list[Any]]:
         started = time.perf_counter()
         engine.backward(batches[number])
         seconds = time.perf_counter() - started - (engine.runtime.check_seconds - checks)
+        assert way != UNPACKED or Feature.PACKED_ATTENTION.value not in engine.schedule.rewritten
         return {"seconds": seconds, "bytes": allocator.pool_stats().peak - resting, "schedule": str(engine.schedule)}
 
     with ExitStack() as stack:
@@ -104,6 +118,8 @@ def measure(name: str, data: str, rounds: int) -> dict[str, list[Any]]:
         for way, options in WAYS.items():
             if is_alternative(options, default, first, may_split=may_split):
                 engines[way] = stack.enter_context(wavelet.Wavelet(model, None, loss, audit=None, **options))
+                if way == UNPACKED:
+                    refuse_packed_attention(engines[way])
                 engines[way].backward(first)  # its checks would count in the memory of a turn
         return take_turns(engines, rounds, turn)
 
