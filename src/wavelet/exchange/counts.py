@@ -13,6 +13,7 @@ import numpy
 import torch
 from torch import Tensor
 
+# The names of two counts: the count that the loss function reports with its loss, and the number of samples.
 REPORTED, SAMPLES = "the loss's own count", "samples"
 _PREFERRED = (REPORTED, SAMPLES)
 _SLOTS = 32

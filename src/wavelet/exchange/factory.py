@@ -123,6 +123,12 @@ def connect(
 ) -> Exchange:
     """Connect the ranks, check that their ``facts`` are equal, and broadcast rank 0's ``tensors``.
 
+    Args:
+        choice: The exchange's settings from `check_exchange`, or None for a rank that trains alone.
+        device: The device of the gradients.
+        facts: The properties of the model and the engine that all ranks must share, by name.
+        tensors: The tensors that must start equal on all ranks. They are overwritten in place.
+
     Raises:
         ValueError: The ranks' ``facts`` or exchange settings differ.
     """

@@ -50,6 +50,7 @@ class BiasedLocalSGD(LocalSGD):
             raise ValueError(f"periods has {len(given)} numbers for {training.num_ranks} ranks: give one per rank.")
 
     def due(self, me: Trajectory) -> bool:
+        """Return whether the upcoming update ends this rank's period, whose measured length is ``me.notes["own"]``."""
         if self.periods is not None:
             return me.updates >= self.periods[me.rank]
         assert isinstance(self.period, int)
@@ -61,11 +62,13 @@ class BiasedLocalSGD(LocalSGD):
         return me.updates >= (first if me.period <= _MEASURED_PERIOD + 1 else own)
 
     def tell(self, me: Trajectory, period: int) -> Sequence[float]:
+        """Return one number per rank for an all-reduce: this rank's measured seconds, and zeros for the others."""
         if self.periods is not None or period != _MEASURED_PERIOD:
             return ()
         return [time.perf_counter() - me.clock if rank == me.rank else 0.0 for rank in range(me.size)]
 
     def learn(self, me: Trajectory, told: list[float]) -> None:
+        """Set the length of this rank's periods from ``told``, the measured seconds of every rank."""
         assert isinstance(self.period, int)
         fastest, own = min((seconds for seconds in told if seconds > 0), default=1.0), told[me.rank]
         # A rank that was absent from the measured period makes as many updates as the fastest.

@@ -25,7 +25,7 @@ class BMUF(LocalSGD):
     learning rate ζ. The other arguments are those of `LocalSGD`.
 
     Args:
-        block_momentum: M, in [0, 1), or None for 1 − 1/N with N ranks.
+        block_momentum: The momentum m, in [0, 1), or None for 1 − 1/N with N ranks.
         block_scale: ζ, the block learning rate.
         nesterov: Whether a period starts from s = W + mΔ instead of W. A flush always leaves W.
 
@@ -45,9 +45,11 @@ class BMUF(LocalSGD):
 
     @property
     def keeps(self) -> Mapping[str, bool]:
+        # These are W, Δ and s. W and s start as copies of the weights, and Δ starts as zeros.
         return {"model": True, "change": False} | ({"start": True} if self.nesterov else {})
 
     def merge(self, me: Trajectory, mean: list[Tensor]) -> None:
+        """At the end of a period, update Δ and W from ``mean``, which is w̄, and set this rank's weights to s."""
         momentum = 1 - 1 / me.size if self.block_momentum is None else self.block_momentum
         model, change = me.keep("model"), me.keep("change")
         start = me.keep("start") if self.nesterov else model
@@ -61,6 +63,7 @@ class BMUF(LocalSGD):
         foreach.copy_(me.weights, start)
 
     def close(self, me: Trajectory, mean: list[Tensor] | None) -> None:
+        """At a flush, merge the unfinished period, and set this rank's weights to W."""
         super().close(me, mean)
         if self.nesterov:
             foreach.copy_(me.weights, me.keep("model"))

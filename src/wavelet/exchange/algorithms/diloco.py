@@ -51,6 +51,7 @@ class DiLoCo(LocalSGD):
 
     @property
     def keeps(self) -> Mapping[str, bool]:
+        # These are θ, which starts as a copy of the weights, and −m, which starts as zeros.
         return {"start": True, "momentum": False}
 
     def merge(self, me: Trajectory, mean: list[Tensor]) -> None:

@@ -50,14 +50,20 @@ class EASGD(Strategy):
         return {"centre": True}
 
     def merge(self, me: Trajectory, mean: list[Tensor]) -> None:
+        """Make the synchronous update at the end of a period. ``mean`` is x̄."""
         centre = me.keep("centre")
         foreach.lerp_(me.weights, centre, self.moving_rate / me.size)
         foreach.lerp_(centre, mean, self.moving_rate)
 
     def letters(self, me: Trajectory) -> Iterable[tuple[int, Sequence[Tensor]]]:
+        """Return the asynchronous message that ends a period: this rank's weights x, addressed to rank 0."""
         return [(0, me.weights)]
 
     def arrived(self, me: Trajectory, sender: int | None, letter: list[Tensor]) -> Sequence[Tensor] | None:
+        """On rank 0, move the center toward the weights in ``letter`` and reply with d.
+
+        If ``sender`` is None, ``letter`` is that reply, which this rank subtracts from its weights.
+        """
         if sender is None:
             foreach.sub_(me.weights, letter)
             return None

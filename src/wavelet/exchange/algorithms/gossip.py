@@ -65,6 +65,7 @@ class Gossip(Strategy):
             check_streams("Gossip(stream=True)", self.period, training)
 
     def peers(self, me: Trajectory, period: int) -> Sequence[int]:
+        """Return the ranks that this rank averages with in period number ``period``, including itself."""
         order = list(range(me.size))
         if self.neighbours != "ring":
             random.Random(f"{self.seed} {period}").shuffle(order)
@@ -74,6 +75,7 @@ class Gossip(Strategy):
         return [order[(place + step) % me.size] for step in (-1, 0, 1)]
 
     def letters(self, me: Trajectory) -> Iterable[tuple[int, Sequence[Tensor]]]:
+        """Return the asynchronous messages that end a period, as (receiving rank, weights)."""
         # No rank both sends and replies. Two ranks that wrote to each other at once would each move by 2d, and so swap
         # their weights instead of averaging them.
         repliers = list(range(1, me.size, 2))
@@ -84,6 +86,7 @@ class Gossip(Strategy):
         return [(random.Random(f"{self.seed} {me.rank} {me.period}").choice(repliers), me.weights)]
 
     def arrived(self, me: Trajectory, sender: int | None, letter: list[Tensor]) -> Sequence[Tensor] | None:
+        """Answer a peer's weights in ``letter`` with d. If ``sender`` is None, ``letter`` is the reply d to apply."""
         if sender is None:
             foreach.sub_(me.weights, letter)
             return None

@@ -62,6 +62,8 @@ class HighLossSampler(Sampler[int]):
 
         All ranks of ``group`` must call this together, after `wavelet.Wavelet.flush`. Before the flush, a rank may
         still be waiting for an average that another has not reached.
+
+        An unrecorded loss is stored as infinity, so the minimum fills in the samples that only other ranks have seen.
         """
         ranks = group_of(group)
         if "cpu:" in dist.get_backend_config(ranks):

@@ -49,11 +49,13 @@ class ParzenSGD(Strategy):
         return {"before": True}
 
     def letters(self, me: Trajectory) -> Iterable[tuple[int, Sequence[Tensor]]]:
+        """At the end of a period, remember this rank's weights as "before", and address them to a random peer."""
         foreach.copy_(me.keep("before"), me.weights)
         others = [rank for rank in range(me.size) if rank != me.rank]
         return [(random.Random(f"{self.seed} {me.rank} {me.period}").choice(others), me.weights)]
 
     def arrived(self, me: Trajectory, sender: int | None, letter: list[Tensor]) -> None:
+        """Move this rank's weights toward ``letter``, a peer's weights v, if they have been approaching v."""
         if sender is not None and _distance(me.weights, letter) < _distance(me.keep("before"), letter):
             foreach.lerp_(me.weights, letter, me.rate / 2)
 

@@ -49,12 +49,17 @@ class ParameterServer(Strategy):
         return {"start": True, "centre": True}
 
     def letters(self, me: Trajectory) -> Iterable[tuple[int, Sequence[Tensor]]]:
+        """Return the message that ends a period: this rank's change x − s, addressed to rank 0."""
         start = me.keep("start")
         change = foreach.sub(me.weights, start)
         foreach.copy_(start, me.weights)
         return [(0, change)]
 
     def arrived(self, me: Trajectory, sender: int | None, letter: list[Tensor]) -> Sequence[Tensor] | None:
+        """On the server, apply the change in ``letter`` and reply with x̃.
+
+        If ``sender`` is None, ``letter`` is that reply, from which this rank continues.
+        """
         if sender is not None:
             centre = me.keep("centre")
             foreach.add_(centre, letter, alpha=self.moving_rate or 1 / me.size)

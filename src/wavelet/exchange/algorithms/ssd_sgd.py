@@ -1,4 +1,9 @@
-"""Implements SSD-SGD, in which every gradient updates the global weights, but ranks pull them only periodically."""
+"""Implements SSD-SGD, in which every gradient updates the global weights, but ranks pull them only periodically.
+
+The engine calls the methods as hooks, and passes this rank's state as ``me``. ``me.keep(name)`` returns the per-weight
+tensors that `keeps` declares, and ``me.rate`` is the learning rate. ``me.period`` is the index of the current period,
+whereas ``self.period`` is the length of a period.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +24,7 @@ class SSDSGD(Strategy):
 
     The global update is m ← βm + ηḡ and W ← W − m, with the mean gradient ḡ and the learning rate η. Between pulls a
     rank steps by 4η(2g + ½ĝ). Here ĝ = (W₀ − W₁)/(4ηH), where W₀ and W₁ are W before and after the previous period of H
-    updates.
+    updates. The factors 4, 2 and ½ are fixed hyperparameters of the local step.
 
     In Xu et al., "SSD-SGD: Communication Sparsification for Distributed Deep Learning Training", 2020, ranks push every
     gradient to a server that holds W. Since the global update is linear, each rank here applies it with its own
@@ -39,6 +44,7 @@ class SSDSGD(Strategy):
     alike: int = 500
     momentum: float = 0.9
 
+    # The ranks average their copies of W, the state "model", instead of their local weights. A flush does so too.
     mixes: ClassVar[str] = "model"
     mixes_at_flush: ClassVar[bool] = True
 
@@ -60,9 +66,11 @@ class SSDSGD(Strategy):
     @property
     def keeps(self) -> Mapping[str, bool]:
         # These are this rank's W and m, the last W that it pulled, and (W₀ − W₁)/H. The names are keys in saved states.
+        # A state that maps to True starts as a copy of the weights, and the others start as zeros.
         return {"model": True, "change": False, "taken": True, "trend": False}
 
     def gradient(self, me: Trajectory, gradients: list[Tensor]) -> None:
+        """Before each optimizer step, update this rank's m and W, and rewrite the gradients for the local step."""
         change = me.keep("change")
         foreach.mul_(change, self.momentum)
         foreach.add_(change, gradients, alpha=me.rate)
@@ -76,11 +84,13 @@ class SSDSGD(Strategy):
         return 1 if number < self.alike else self.period
 
     def merge(self, me: Trajectory, mean: list[Tensor]) -> None:
+        """At the end of a period, record how far W has moved and pull W, which is ``mean``."""
         num_updates = self._length(me.period - 1)  # The next period has already been counted.
         foreach.copy_(me.keep("trend"), foreach.div(foreach.sub(me.keep("taken"), mean), num_updates))
         _pull(me, mean)
 
     def close(self, me: Trajectory, mean: list[Tensor] | None) -> None:
+        """At a flush, pull W. ``mean`` is W, or None if no rank has trained since the last pull."""
         # The ranks may be at different points of this period, so keep the trend of the last complete period.
         if mean is not None:
             _pull(me, mean)

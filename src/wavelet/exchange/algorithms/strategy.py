@@ -79,7 +79,8 @@ class Strategy(Choice):
     """The base class of strategies in which ranks take local steps and combine their weights after each period.
 
     Override the methods in which your algorithm differs from local SGD, usually `merge`. The engine handles
-    communication, uneven data, checkpoints, budgets and failures.
+    communication, uneven data, checkpoints, budgets and failures. A strategy holds only settings, so its methods
+    receive this rank's mutable state as ``me``, a `Trajectory`.
 
     Args:
         period: H, the number of local updates per period (per wave under ``update="neighbour"``), or a function that

@@ -13,7 +13,11 @@ from wavelet.exchange.buckets import Bucket, BucketLayout
 
 
 class Compression:
-    """The base class of gradient compression, which sends each bucket unchanged."""
+    """The base class of gradient compression, which sends each bucket unchanged.
+
+    A bucket is a group of gradients that are all-reduced as one tensor. In the methods, ``flat`` is that tensor,
+    ``bucket`` is its layout, ``number`` is its index, and ``wave`` is the index of the wave that computed it.
+    """
 
     scales = True
     """Whether gradients may be divided by a power of two before they are compressed, without changing the result."""

@@ -40,7 +40,14 @@ class PowerSGD(Compression):
     def reduce(
         self, layout: BucketLayout, flats: Sequence[Tensor], weights: Sequence[Tensor], summed: SumOverRanks
     ) -> None:
-        """Replace each bucket by its approximate sum over the ranks, calling ``summed`` twice for each."""
+        """Replace each bucket by its approximate sum over the ranks, calling ``summed`` twice for each.
+
+        Args:
+            layout: Where each parameter's gradient lies in the buckets.
+            flats: One flat tensor per bucket, with the gradients followed by flags that say which gradients exist.
+            weights: The model's parameters, which give the gradients' shapes.
+            summed: A blocking all-reduce, which sums a tensor in place and returns it.
+        """
         checksums = [bucket.checksum for bucket in layout.buckets]
         if self._checksums not in (None, checksums):
             self._errors, self._factors = {}, {}

@@ -87,6 +87,8 @@ class Mailbox:
 
         A message with tensors waits for the earlier ones to that rank, so that only one copy is in memory. A message
         without tensors queues behind them, or acknowledging a peer's weights would stall until our own had arrived.
+
+        ``about`` holds the ``run`` and the ``checksum`` of the `_Message` that ``rank`` will receive.
         """
         if tensors or len(self._sending[rank]) >= _MAX_QUEUED:
             for work, _ in self._sending[rank]:

@@ -62,7 +62,7 @@ class AveragedBuffers:
             self._snapshot = self._flattened()
 
     def packed(self, share: float) -> Tensor:
-        """Return this rank's term of the sum over the ranks."""
+        """Return the buffers as one vector times ``share``, this rank's coefficient in the mean over the ranks."""
         if self._snapshot is None:  # all waves are idle
             self._snapshot = self._flattened()
         return self._snapshot * share if share else torch.zeros_like(self._snapshot)

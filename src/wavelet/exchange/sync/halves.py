@@ -113,7 +113,13 @@ class AllReduceInHalves(OrderedAllReduce):
         weakref.finalize(self, _deliver, self._gathering)
 
     def reduce_scatter(self, wave: int, total: Gradients, share: Share) -> tuple[ScatteredSum, float]:
-        """Do the first half of `finish`, and return the sum with the divisor that makes it a mean."""
+        """Do the first half of `finish`, and return the sum with the divisor that makes it a mean.
+
+        Args:
+            wave: The index of the wave that updates next.
+            total: This rank's gradient for each parameter, except those that were sent during the backward.
+            share: The weight of this rank's gradients in the mean.
+        """
         flight = self._flights[wave]
         assert flight is not None
         layout, flats = flight.parcel.layout, flight.parcel.flats  # the flight forgets this list when it ends

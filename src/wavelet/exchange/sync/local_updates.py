@@ -11,6 +11,9 @@ During the strategy's warm-up, these calls all-reduce the gradients instead. At 
 
 An average has two parts. `_start_averaging` sends a header, with this rank's share in the mean and whether it is
 ``live``, which means that it comes with an update. `_finish_averaging` sends the weights, and merges their means.
+
+A ``flight`` is an average in progress. A ``pattern`` has one flag per parameter, which says whether the parameter has
+ever been trained. ``trajectory.fresh`` is the number of upcoming averages to which this rank has changes to contribute.
 """
 
 from __future__ import annotations

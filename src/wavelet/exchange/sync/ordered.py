@@ -1,4 +1,9 @@
-"""All-reduces gradients in buckets while the backward runs, in the same order on every rank."""
+"""All-reduces gradients in buckets while the backward runs, in the same order on every rank.
+
+For each update, the runtime calls `begins` before the last forward, runs the last backward inside `backward`, and gets
+the summed gradients from `finish`. A ``flight`` is the all-reduce of one update, and its ``parcel`` holds the buckets'
+tensors. A ``pattern`` has one flag per parameter, which says whether the parameter is being trained.
+"""
 
 from __future__ import annotations
 
@@ -104,6 +109,16 @@ class OrderedAllReduce(AmongRanks):
     def begins(
         self, wave: int, number: int, count: int, numbers: Sequence[float], rate: float, trained: Sequence[bool]
     ) -> Count:
+        """Open the all-reduce for the next update of ``wave``, and send its header.
+
+        Args:
+            wave: The index of the wave.
+            number: The number of the update's last batch.
+            count: The number of microbatches that this rank contributes.
+            numbers: The optimizer's hyperparameters, which the ranks average.
+            rate: The largest learning rate, which this exchange does not need.
+            trained: Whether each parameter may get a gradient.
+        """
         weights = self._runtime.weights[wave]
         pattern = tuple(trained)
         layout = self._layout(pattern)
@@ -156,6 +171,7 @@ class OrderedAllReduce(AmongRanks):
                     parameter.grad = None
 
     def finish(self, wave: int, total: Gradients, share: Share) -> tuple[Gradients, float]:
+        """Send the unsent gradients in ``total``, and return the sums with the divisor that makes them a mean."""
         flight, self._flights[wave] = self._flights[wave], None
         assert flight is not None
         if not self._runtime.updates_per_wave:

@@ -22,6 +22,7 @@ def embeddings_of(model: nn.Module, *, only_sparse: bool = False) -> list[int]:
     for module in model.modules():
         for weight in module.parameters(recurse=False):
             if not isinstance(module, (nn.Embedding, nn.EmbeddingBag)):
+                # An embedding that shares this weight, as with a tied head, may get a gradient in every row.
                 tied.add(id(weight))
             elif weight.dim() == 2 and weight.is_floating_point():
                 gains_from_rows = not only_sparse and _is_large(weight)
@@ -49,6 +50,7 @@ def sum_rows(
         gradient = gradient.coalesce()
         flags[gradient.indices()[0]] = flags[-2] = 1
     elif gradient is not None:
+        # A row is used if its maximum or its minimum is nonzero. This test needs no temporary of the gradient's size.
         flags[:-2], flags[-2:] = (gradient.amax(1) != 0) | (gradient.amin(1) != 0), 1
     flags = summed(flags)
     rows, (exists, is_dense) = flags[:-2].nonzero()[:, 0], flags[-2:].tolist()

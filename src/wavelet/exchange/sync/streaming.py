@@ -1,4 +1,9 @@
-"""Overlaps weight averaging with computation: each update averages some layers, and each period covers them all."""
+"""Overlaps weight averaging with computation: each update averages some layers, and each period covers them all.
+
+The schedule here is a `PartialSyncSchedule`, which lists the layers that each update of a period sends. A ``flight`` is
+an average in progress, and a ``pattern`` says for each parameter whether it has ever been trained. ``live`` is False on
+a rank that has run out of data, and only joins the averages of the other ranks.
+"""
 
 from __future__ import annotations
 

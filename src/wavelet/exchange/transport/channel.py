@@ -1,4 +1,8 @@
-"""Starts collectives in the same order on every rank, waits for them, and reports which rank caused a failure."""
+"""Starts collectives in the same order on every rank, waits for them, and reports which rank caused a failure.
+
+In this file an *exchange* is one round of communication, such as the all-reduce for one update. An exchange consists of
+a small header and further collectives, and a `Flight` tracks its progress.
+"""
 
 from __future__ import annotations
 
