@@ -29,7 +29,10 @@ class BestEpoch:
         return self._merit > _merit_of(metrics)
 
     def offer(self, step: int, metrics: Metrics) -> None:
-        """Copy the model's current weights, which have these metrics, unless the earlier copy is better."""
+        """Copy the model's current weights, unless the earlier copy is better.
+
+        ``step`` is the number of batches trained so far, and ``metrics`` is the validation of the current weights.
+        """
         if not self.beats(metrics):
             self.step, self._merit = step, _merit_of(metrics)
             self._copies = {name: tensor.detach().to("cpu", copy=True) for name, tensor in self._changing().items()}

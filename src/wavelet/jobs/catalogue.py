@@ -1,4 +1,9 @@
-"""Lists the built-in jobs, and tells their names from those of files and models. It does not import torch."""
+"""Lists the built-in jobs, and tells their names from those of files and models. It does not import torch.
+
+A *built-in job* trains a small model from scratch, and `names` lists those jobs. A *named job* is a preset in `JOBS`
+that fine-tunes a pretrained model. ``spec`` is the job as the user wrote it on the command line, and ``settings`` holds
+``--data`` and the other fine-tuning options.
+"""
 
 from __future__ import annotations
 
@@ -96,6 +101,7 @@ JOBS = {
         steps=5,
     ),
 }
+# The jobs that count in a benchmark's mean speed-up.
 IN_MEAN = (
     *("minilm", "distilbert", "distilgpt2", "lora", "resnet50"),
     *("distilbert-unpadded", "masked", "contrastive", "preference"),

@@ -19,7 +19,7 @@ class ClassScore(NamedTuple):
 
 
 class Confusion(NamedTuple):
-    """So many ``examples`` of the class ``label`` were taken for the class ``predicted``."""
+    """One kind of mistake. ``examples`` counts how often the class ``label`` was taken for the class ``predicted``."""
 
     label: str
     predicted: str

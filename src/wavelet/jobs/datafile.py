@@ -1,4 +1,8 @@
-"""Reads the examples of data files: texts, pairs or images with labels, plain texts, or prompts and chats."""
+"""Reads the examples of data files: texts, pairs or images with labels, plain texts, or prompts and chats.
+
+The other functions receive the arguments of `read_examples` as one ``request``. In the request, ``asked`` holds the
+columns that the user has named, and ``conditions`` holds ``drop_rows``.
+"""
 
 from __future__ import annotations
 

@@ -13,7 +13,10 @@ class ModelUnavailable(ValueError):
 
 
 def from_pretrained(kind: str, source: str, **options: Any) -> Any:
-    """Load with the auto class `kind`, quietly and without running the model's own code."""
+    """Load the Hub name or folder `source`, quietly and without running the model's own code.
+
+    `kind` is the name of an auto class of transformers, such as ``"AutoTokenizer"``.
+    """
     with quiet_transformers() as transformers:
         try:
             return getattr(transformers, kind).from_pretrained(source, trust_remote_code=False, **options)

@@ -64,6 +64,11 @@ def image_job(
 ) -> PretrainedJob:
     """Fine-tune the model `source` on shuffled batches, without augmentation.
 
+    Args:
+        source: The model's name on the Hugging Face Hub, or its folder.
+        data: The labelled images. Without ``data.validation``, a part of the training images is held out.
+        settings: The fine-tuning options, such as the image size and the learning rate.
+
     Raises:
         ValueError: The model cannot be loaded, or does not suit the images.
         ImportError: transformers is not installed.

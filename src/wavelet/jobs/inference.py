@@ -1,4 +1,8 @@
-"""Scores a saved model on labelled examples, and predicts for inputs without labels."""
+"""Scores a saved model on labelled examples, and predicts for inputs without labels.
+
+``saved`` holds the Hugging Face ``model``, its tokenizer or image ``processor``, and a ``record`` of the task and the
+classes that the model was trained for.
+"""
 
 from __future__ import annotations
 

@@ -21,6 +21,10 @@ def read_labelled(given: FineTuning, record: ReadingRecord) -> Examples:
 
     The recorded ``--drop-rows`` apply after the given ones, except for one that would leave no row.
 
+    Args:
+        given: The data options of the current command, including the paths of ``--data``.
+        record: The task, the classes and the data options that were saved with the model.
+
     Raises:
         ValueError: The data is unreadable or ambiguous, is for another task, or has a class that the model lacks.
     """

@@ -1,4 +1,8 @@
-"""Loads a job from a built-in name, ``path.py``, ``path.py:function`` or a Hugging Face model."""
+"""Loads a job from a built-in name, ``path.py``, ``path.py:function`` or a Hugging Face model.
+
+Two kinds of jobs have names. A *built-in job*, such as ``char-gpt``, trains a small model from scratch. A *named job*,
+such as ``minilm``, is a preset that fine-tunes a pretrained model.
+"""
 
 from __future__ import annotations
 
@@ -46,8 +50,8 @@ def load(
     would run it, with its folder first on ``sys.path``; the folder stays there, so that later imports work too.
 
     Args:
-        spec: A built-in job, ``path.py`` (its function ``job``) or ``path.py:function``; with `fine_tuning`, the
-            name or folder of a Hugging Face model.
+        spec: A built-in or named job, ``path.py`` (its function ``job``) or ``path.py:function``; with `fine_tuning`,
+            the name or folder of a Hugging Face model.
 
     Keyword Args:
         seed: A seed from 0 to 2**32 - 1. It becomes `Job.seed`, and is passed to a job function that takes ``seed``.

@@ -1,6 +1,9 @@
 """Benchmark jobs on texts of hundreds of tokens, in which attention is a large part of a step.
 
 Each text joins a random number of questions with their answers, so the lengths in a batch vary, as in real data.
+
+Each job takes the model's name or folder as ``source``, the GSM8K questions and answers as ``examples``, and the
+fine-tuning options, such as the learning rate and the maximum length, as ``settings``.
 """
 
 from __future__ import annotations

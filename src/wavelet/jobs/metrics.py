@@ -47,6 +47,8 @@ class Validator:
             if options is None:
                 return function
             evaluation = EvaluationRuntime(job.model, Tuning.for_evaluation(options))
+            # The runtime runs `run_batch` with skipping where it can. `code` identifies the user's function, and the
+            # last argument of `run` evaluates the batch without Wavelet.
             run_batch, code = partial(function, job.model), UserCode.of(function)
             return lambda _, batch: evaluation.run(batch, run_batch, code, partial(run_batch, batch))
 

@@ -1,4 +1,8 @@
-"""Benchmark jobs with other losses than a model's own: in-batch negatives, masked tokens and preferences."""
+"""Benchmark jobs with other losses than a model's own: in-batch negatives, masked tokens and preferences.
+
+Each job takes the model's name or folder as ``source``, the texts with their labels or answers as ``examples``, and the
+fine-tuning options, such as the learning rate and the maximum length, as ``settings``.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +20,7 @@ from wavelet.jobs.pretrained import FineTuning, adamw, classification_loss, load
 from wavelet.jobs.tokens import IGNORED
 
 Batch = dict[str, Tensor]
+# The fraction of tokens that are masked, the inverse temperature of the contrastive loss, and DPO's β.
 _MASKED, _SCALE, _BETA = 0.15, 20.0, 0.01
 
 

@@ -12,7 +12,12 @@ from wavelet.jobs.data.image_files import ImageDecoding, ImageSource, open_image
 
 @dataclass
 class PixelReader:
-    """Decodes images and applies a model's image processor. A resumed run sets `decoding` to its checkpoint's."""
+    """Decodes images and applies a model's image processor. A resumed run sets `decoding` to its checkpoint's.
+
+    Args:
+        processor: The model's Hugging Face image processor.
+        decoding: How levels of more than 8 bits are scaled, and down to which size a JPEG may be decoded.
+    """
 
     processor: Any
     decoding: ImageDecoding

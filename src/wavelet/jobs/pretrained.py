@@ -134,6 +134,12 @@ def text_job(
 ) -> PretrainedJob:
     """Fine-tune the model `source` on shuffled batches that are padded to their longest text.
 
+    Args:
+        source: The model's name on the Hugging Face Hub, or its folder.
+        examples: The training examples, whose task selects the model's head. `TrainingData` includes any validation
+            examples, which are otherwise read here.
+        settings: The fine-tuning options, such as the learning rate, the maximum length and those of LoRA.
+
     Raises:
         ValueError: The model cannot be loaded, or does not suit the examples.
         ImportError: transformers or PEFT is not installed.

@@ -1,4 +1,8 @@
-"""Records how a model's training data was read, so that other data can be read in the same way."""
+"""Records how a model's training data was read, so that other data can be read in the same way.
+
+A `FineTuning` holds a command's data options. Here ``settings`` are those of the training, and ``given`` are those of a
+later command that evaluates the model or predicts with it.
+"""
 
 from __future__ import annotations
 

@@ -63,6 +63,11 @@ def inferred_record(source: str) -> ReadingRecord:
 def load_saved(source: str, record: ReadingRecord, max_length: int | None, device: str) -> SavedModel:
     """Load the model that ``record`` describes. Without a ``max_length``, texts are truncated as in training.
 
+    Args:
+        source: The model's folder, or its name on the Hugging Face Hub.
+        record: The task, the classes and the maximum length of the training. Its ``decoding`` is None unless the model
+            takes images.
+
     Raises:
         ValueError: The model cannot be loaded, lacks some of its weights, or has other classes than the record.
         ImportError: transformers or PEFT is not installed.

@@ -53,7 +53,12 @@ def data_file(name: str, folder: str | None) -> Path | None:
 
 
 def named_job(name: str, given: FineTuning | None, *, seed: int, batch_size: int | None) -> Job:
-    """Build a job of `JOBS`. The settings in `given` override the job's defaults."""
+    """Build a job of `JOBS`. The settings in `given` override the job's defaults.
+
+    Args:
+        name: The name of a preset of a model and its data, such as ``minilm``.
+        given: The user's fine-tuning options, or None. Here ``given.data`` is the folder with the job's data file.
+    """
     entry = JOBS[name]
     overrides = {key: value for key, value in asdict(given or FineTuning()).items() if value is not None}
     settings = replace(entry.settings, **overrides)

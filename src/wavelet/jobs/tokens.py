@@ -39,6 +39,11 @@ class Sample(NamedTuple):
 def tokenize(examples: Examples, tokenizer: Any, class_ids: Mapping[str, int]) -> list[Sample]:
     """Tokenize and truncate. Examples that lose their whole answer are left out with a warning.
 
+    Args:
+        examples: Either ``chats``, whose answers are learned, or ``texts``. Texts may come with second texts
+            (``pairs``), and with class names (``labels``) or regression targets (``scores``).
+        class_ids: The id of each class name.
+
     Raises:
         ValueError: The tokenizer cannot render the chats, or no answer is within its length.
     """

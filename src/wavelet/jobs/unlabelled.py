@@ -57,6 +57,10 @@ def read_unlabelled(given: FineTuning, record: ReadingRecord) -> UnlabelledData:
 
     A row with an empty text is kept, with a warning. A folder gives its images at any depth, sorted by name.
 
+    Args:
+        given: The data options of the current command, including the paths of ``--data``.
+        record: The task, the columns and the data options that were saved with the model.
+
     Raises:
         ValueError: The data is unreadable, ambiguous or empty.
     """

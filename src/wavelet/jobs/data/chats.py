@@ -37,8 +37,8 @@ def read_messages(value: Any, place: str, *, answers: bool = True, reasoning: st
     """Read one or a list of messages with ``role`` and ``content``, or with ShareGPT's ``from`` and ``value``.
 
     Args:
-        answers: Whether the loss covers the assistant's messages. It never covers one whose ``weight`` or ``loss`` is
-            0.
+        place: The location of the row for error messages, such as ``line 3``.
+        answers: Whether the loss covers the assistant's messages, except those whose ``weight`` or ``loss`` is 0.
         reasoning: The field whose text goes before a message's content.
 
     Raises:

@@ -49,6 +49,8 @@ def read_questions(records: Sequence[Record], column: str, answer: str, *, count
     """Return each record's question. An answer that names a choice becomes that choice's line, such as ``B. oak``.
 
     Args:
+        column: The name of the column that lists the choices.
+        answer: The name of the column that holds the answer.
         counts_from_zero: Whether the file's metadata says that the answers are zero-based indexes.
 
     Raises:

@@ -16,7 +16,13 @@ class _Undecided(ValueError):
 
 
 def choose_columns(records: Sequence[Record], present: Sequence[str], asked: Columns, task: str | None) -> Columns:
-    """Fill in the roles that `asked` leaves open. A text column that is asked for is never paired with another.
+    """Return the column for each role. If the user has named the text column, no second text is guessed.
+
+    Args:
+        records: The rows of the data, each as its location and its values by column.
+        present: The names of the columns to choose from.
+        asked: The column that the user has named for each role, or None for a role that is left open.
+        task: ``"classification"``, ``"regression"`` or ``"lm"``, or None to let the columns decide.
 
     Raises:
         ValueError: The columns are missing or ambiguous, or the data needs a job file. The message names the remedy.

@@ -25,7 +25,13 @@ class Companions(NamedTuple):
 def find_companions(
     records: Sequence[Record], present: Sequence[str], columns: Columns, reasoning: str | None
 ) -> Companions:
-    """Find the columns of the system prompt, the history and the choices, among those without another role."""
+    """Find the columns of the system prompt, the history and the choices, among those without another role.
+
+    Args:
+        present: The names of the data's columns, without the ignored ones.
+        columns: The columns that were chosen for the prompt (``text``), its context (``pair``) and the ``answer``.
+        reasoning: The column or message field that ``--reasoning-column`` names.
+    """
 
     def first_of(known: Sequence[str]) -> str | None:
         return next((name for name in known if name in present and name not in columns and name != reasoning), None)

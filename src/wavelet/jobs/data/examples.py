@@ -94,15 +94,27 @@ class Examples:
 
 @dataclass(frozen=True, kw_only=True)
 class DataRequest:
-    """The arguments of `read_examples`, with normalized names.
+    """The options with which data is read. They are the arguments of `read_examples`, with normalized column names.
 
     Args:
         source: What messages call the data.
-        option: The command-line option that has named the data.
+        option: The command-line option that has named the data, such as ``--validation``.
         form: The `Examples.form` that the data must have, or None for any.
         for_images: Whether the model is known to take images. Their column then has the role ``text``.
         must_match: Whether each of the `conditions` must match a row.
         recorded_conditions: Those of the `conditions` that come from a saved model's training.
+        task: ``"classification"``, ``"regression"`` or ``"lm"``, or None to let the columns decide.
+        asked: The column or template that the user has named for each role.
+        templates: The templates that must be rendered into new columns.
+        system: The column or template of the system prompt.
+        reasoning: The column or message field to train on before each answer.
+        ignored: The columns and message fields of ``--ignore-column``.
+        conditions: The ``COLUMN=VALUE`` conditions of ``--drop-rows``.
+        rows_in: Where the rows are inside a JSON object.
+        paragraphs: Whether blank lines divide plain text into examples.
+        classes: The labels that are allowed, or None for any.
+        like: The training examples that validation data must match, or None when training data is read.
+        held_out: The paths to exclude from folders and patterns, usually those of ``--validation``.
     """
 
     source: str

@@ -1,4 +1,8 @@
-"""Recognizes data that ``--data`` cannot train on, such as preference pairs, and points to an example job file."""
+"""Recognizes data that ``--data`` cannot train on, such as preference pairs, and points to an example job file.
+
+In the checks, ``present`` lists the data's columns, and ``asked`` holds the columns that the user has named as the
+text, the second text, the label and the answer.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Decodes all images before they are used, to find unreadable ones and to choose the scale of deep ones."""
+"""Decodes all images before they are used, to find unreadable ones and to choose the scale of deep ones.
+
+A *deep* image is a greyscale image with more than 8 bits. An `ImageDecoding` says which of its pixel values, or
+*levels*, become black and white.
+"""
 
 from __future__ import annotations
 

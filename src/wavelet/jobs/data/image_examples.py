@@ -18,7 +18,15 @@ from wavelet.jobs.data.values import Record, printable, strings_in
 
 
 def read_image_folders(trees: Sequence[ImageTree], request: DataRequest) -> Examples:
-    """Read the requested split of image folders. Training examples get any validation split as their `held_out`."""
+    """Read the requested split of image folders. Training examples get any validation split as their `held_out`.
+
+    Args:
+        trees: The files of each folder or pattern that the user has named.
+        request: The options for reading. To read data for evaluation, ``request.like`` holds the training examples
+            whose classes and decoding apply, and ``request.form`` describes their task. To read training data, both are
+            None, and ``request.held_out`` lists the paths of ``--validation``, which replace the folders' own
+            validation split. ``request.select`` applies ``--drop-rows``.
+    """
     splits = [image_folders.splits_of(tree) for tree in ImageTree.merged(trees)]
     try:
         return _for_evaluation(splits, request) if request.like else _for_training(splits, request)
@@ -37,11 +45,13 @@ def as_images(examples: Examples, images: Sequence[ImageSource], request: DataRe
 
 
 def _for_training(splits: Sequence[image_folders.Splits], request: DataRequest) -> Examples:
+    # These options name columns, ignore columns, locate the rows in a JSON file, and divide plain text.
     if request.asked.names() or request.ignored or request.rows_in or request.paragraphs:
         raise ValueError("a folder of images has no columns or paragraphs: leave out the options for those")
     training = _records([split.training for split in splits])
     validation = [] if request.held_out else _records([split.validation for split in splits if split.validation])
-    request.select(training + validation)  # A condition must match a row, but that may be in either split.
+    # This call only raises if a condition of --drop-rows matches no row in either split.
+    request.select(training + validation)
     request = replace(request, must_match=False)
     examples = _examples(request.select(training), request)
     for split in splits:
@@ -49,6 +59,7 @@ def _for_training(splits: Sequence[image_folders.Splits], request: DataRequest) 
     if validation:
         held_out = _examples(request.select(validation), replace(request, like=examples, classes=examples.classes))
         examples = replace(examples, held_out=held_out)
+    # A folder's own validation split is used only if the user has named no other validation data.
     notes = [note for split in splits for note in split.notes(is_validated=not request.held_out)]
     return replace(examples, notes=(*notes, *examples.notes))
 

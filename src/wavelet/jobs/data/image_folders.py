@@ -1,6 +1,9 @@
 """Reads image datasets that have one folder per class, with or without folders for the splits.
 
 For example, the files are ``photos/cat/1.jpg``, or ``photos/train/cat/1.jpg`` and ``photos/val/cat/2.jpg``.
+
+A ``tree`` is the listing of a folder. ``tree.images`` are its images at any depth, and ``tree.folders`` are the trees
+of its subfolders that have images. ``tree.unwrapped()`` descends through folders that only wrap the dataset.
 """
 
 from __future__ import annotations

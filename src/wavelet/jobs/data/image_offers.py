@@ -24,7 +24,13 @@ _NUM_OFFERS = 3
 
 
 def offer_images(records: Sequence[Record], table: Path, *, needs_label: bool) -> str:
-    """Return the end of an error message: each field with a sample, and the options that reach the images."""
+    """Return the end of an error message: each field with a sample, and the options that reach the images.
+
+    Args:
+        records: The rows of the table.
+        table: The table's file. Images are searched for in and below its folder.
+        needs_label: Whether the suggested options must name the column of the labels too.
+    """
     offers = image_options(records, table, needs_label=needs_label)
     if offers and needs_label and not possible_labels(records):
         remedy = "No field seems to hold classes. If one does, name it with --label, and the images with --image"

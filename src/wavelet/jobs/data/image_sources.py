@@ -24,6 +24,12 @@ _MAX_TABLES_TRIED = 10
 def find_tables(source: Path, tree: ImageTree, option: SourceOption, without: Collection[Path] = ()) -> list[Path]:
     """Return the tables of one source, for a model that takes images.
 
+    Args:
+        source: The file, folder or pattern that the user has named.
+        tree: The listing of the source's files, with its images and its tables.
+        option: The command-line option that named the source, for the suggestions in error messages.
+        without: The validation files, which must not become training data.
+
     Raises:
         ValueError: The source has no tables, or it is not clear which of them are meant.
         OSError: The source does not exist.

@@ -38,7 +38,12 @@ def add_split_folders(records: Sequence[Record], image_column: str, label_column
 def check_split_folders(rows: RowSelection, source: str, *, is_chosen: bool) -> None:
     """Raise a ValueError if some of the images lie in folders for evaluation.
 
-    It only warns if all of them do, or if `is_chosen` says that an option has already chosen among the splits.
+    If all images lie in such folders, this only warns.
+
+    Args:
+        rows: The rows that remain for training, after `add_split_folders`.
+        source: The name of the data in messages.
+        is_chosen: Whether an option has already chosen among the splits, which also makes the error a warning.
     """
     splits = list(dict.fromkeys(str(values.get(SPLIT_FOLDER, "")) for _, values in rows.records))
     held_out = [split for split in splits if HELD_OUT.search(split) and not TRAINING.search(split)]

@@ -48,6 +48,12 @@ def choose_image_columns(
 ) -> Columns:
     """Fill in the column of the images, which has the role ``text``, and the column of the labels.
 
+    Args:
+        present: The names of the columns to choose from.
+        asked: The columns that the user has named, with None for a role that is left open.
+        table: The table's file, near which images are searched for to suggest templates.
+        is_labelled: Whether labels are needed. Data for prediction needs none.
+
     Raises:
         ValueError: A column is missing or ambiguous. The message offers templates.
     """

@@ -45,6 +45,8 @@ class InputReader:
     Args:
         trained_on: The columns of the training data, which are preferred to other usual names.
         is_text_named: Whether the user has named the text or image for this data, and not only for training.
+        request: The options for reading. They name the columns (``asked``), the templates and the rows to drop, and say
+            whether the model takes images.
     """
 
     def __init__(self, request: DataRequest, *, trained_on: Columns, is_text_named: bool) -> None:

@@ -1,4 +1,8 @@
-"""Reads class labels and regression scores, and rejects labels that seem to mean something else."""
+"""Reads class labels and regression scores, and rejects labels that seem to mean something else.
+
+``records`` are the rows of the data, and ``labels`` has one label for each row. ``column`` is the name of the label
+column, ``columns`` names the column of every role, and ``source`` is the name of the data in warnings.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Finds the values that stand for a missing label, in a column or in any field of a template."""
+"""Finds the values that stand for a missing label, in a column or in any field of a template.
+
+In each check, ``column`` is the column or template that gives the labels, and ``source`` is the name of the data in
+warnings.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Divides plain text into examples: at its end-of-text markers, into paragraphs, or else into lines."""
+"""Divides plain text into examples: at its end-of-text markers, into paragraphs, or else into lines.
+
+Each example becomes a record: its location in the file, and a dictionary with its text under the key ``column``.
+"""
 
 from __future__ import annotations
 

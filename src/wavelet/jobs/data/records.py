@@ -48,7 +48,11 @@ class FileContents(NamedTuple):
 
 
 def read_files(files: Sequence[Path], wanted: Wanted) -> FileContents:
-    """Read all records. `wanted` helps to tell a table from prose.
+    """Read the rows of all files as records, each with its location and its values by column.
+
+    Args:
+        wanted: What the command-line options say about the files: the columns that a header must have, where a JSON
+            object keeps its rows, how plain text is divided, and where embedded images are stored.
 
     Raises:
         ValueError: A file is malformed, or a limit is exceeded.

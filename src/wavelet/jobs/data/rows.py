@@ -34,6 +34,10 @@ def dropping(path: str, value: str) -> str:
 class RowSelection:
     """The records that are still to be trained on.
 
+    Args:
+        records: All rows of the data, each as its location and its values by column.
+        source: The name of the data in warnings.
+
     Attributes:
         left_out: The number of dropped rows for each reason, which is a phrase for the user.
         filtered: The columns by whose values `drop` has left out rows.
@@ -50,6 +54,7 @@ class RowSelection:
 
         Args:
             is_optional: Whether to pass over a condition that every row meets.
+            must_match: Whether a condition that no row meets is an error.
 
         Raises:
             ValueError: No row is left, or none matches although one must.

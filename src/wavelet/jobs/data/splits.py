@@ -25,6 +25,11 @@ def check_splits(rows: RowSelection, columns: Sequence[str], source: str) -> Non
     """Raise a ValueError if one of these columns, or a field of one, divides the rows into training and test rows.
 
     It only warns if no row is for training, or if ``--drop-rows`` has already chosen among the splits.
+
+    Args:
+        rows: The rows that remain for training. ``rows.filtered`` names the columns by which rows were dropped.
+        columns: The columns to examine, which are those that have no role and are not ignored.
+        source: The name of the data in warnings.
     """
     sample = [values for _, values in spread(rows.records)]
     for column in columns:

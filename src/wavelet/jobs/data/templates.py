@@ -40,6 +40,10 @@ class _Field(NamedTuple):
 class Template:
     """Text with fields in braces. ``{{``, ``}}``, ``\\n``, ``\\t`` and ``\\\\`` stand for one character each.
 
+    Args:
+        text: The template. It is also the ``name`` of the column that the template fills.
+        option: The command-line option that gave the template, for messages.
+
     Raises:
         ValueError: A brace is not matched, or a field is empty.
     """
@@ -65,6 +69,10 @@ class Template:
 
     def fill(self, records: Sequence[Record], class_names: Mapping[str, Sequence[str]], source: str) -> None:
         """Render the template into a new column `name` of each record. The value is blank if all fields are blank.
+
+        Args:
+            class_names: The class names of each column of class ids. A field is rendered as the name, not the id.
+            source: The name of the data in warnings.
 
         Raises:
             UnknownField: A field is blank in every record.

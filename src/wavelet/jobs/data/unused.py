@@ -36,6 +36,7 @@ def check_columns(
     """Raise a ValueError if an `unused` column could matter. The message has the options that use or ignore it.
 
     Args:
+        chosen: The columns that are used as the text, the second text, the label and the answer.
         generates: Whether the model learns to write answers.
         is_named: Whether the user has named the text column.
     """
