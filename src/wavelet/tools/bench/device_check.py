@@ -45,6 +45,11 @@ class WayResult:
 
     An asynchronous rule has other gradients on purpose, so its error is None. On a GPU the allocator keeps a pool for
     each stream, so only ``reserved_bytes`` shows what a second stream costs.
+
+    Args:
+        is_right: Whether the gradient's error is within the tolerance for this precision.
+        milliseconds: The time per batch, as the median and the range over the rounds.
+        speed: The speed relative to the plain loop's in the same round.
     """
 
     way: str
@@ -59,7 +64,10 @@ class WayResult:
 
 
 class _Way:
-    """The plain loop, or an engine with some options. With ``lifts``, the engine runs under `as_large_model`."""
+    """The plain loop, or an engine with some options.
+
+    With ``lifts``, the engine treats the model as large, and so skips even where it would expect no gain.
+    """
 
     def __init__(
         self, job: Job, dtype: torch.dtype | None, engine: Wavelet | None = None, *, lifts: bool = False

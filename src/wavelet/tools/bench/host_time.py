@@ -31,7 +31,12 @@ _WARM_UP = 3
 
 @dataclass(frozen=True)
 class HostTime:
-    """The milliseconds of a forward and a backward, in the plain loop and as a whole batch with the fast path."""
+    """The milliseconds of a forward and a backward, in the plain loop and as a whole batch with the fast path.
+
+    Args:
+        operators: The number of operators that one plain forward calls.
+        ratio: The time with the fast path divided by the plain loop's, as the median and the range over the rounds.
+    """
 
     model: str
     operators: int

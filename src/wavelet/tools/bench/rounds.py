@@ -1,4 +1,8 @@
-"""Measures the systems of one job with fresh processes for every run, all on the same number of batches."""
+"""Measures the systems of one job with fresh processes for every run, all on the same number of batches.
+
+A *system* is one of the compared ways to train, such as the plain loop, DDP, or Wavelet with one update rule. In each
+*round*, every system runs once.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +22,7 @@ from wavelet.tools.bench.systems import System, round_up
 from wavelet.tools.bench.turns import take_turns
 from wavelet.tools.bench.worker import launch_of
 
+# A callback for a worker's progress events, which are dictionaries such as {"event": "progress", "done": 5, ...}.
 Hear = Callable[[Event], None]
 
 _SHORT = 10
@@ -37,7 +42,8 @@ class BenchPlan:
         batch_size: The samples in one batch of one process; None for the job's own.
         device: The device on which all systems train.
         ranks: The number of processes of every system. With 1, each system has as many as suit it.
-        rate: The bandwidth of each rank's link. With None the ranks share one host, and their traffic is not measured.
+        rate: The bandwidth of each rank's link, such as ``"500mbit"``. With None the ranks share one host, and their
+            traffic is not measured.
         fine_tuning: The data and settings for a pretrained model.
     """
 
@@ -57,7 +63,7 @@ class BenchPlan:
 
 @dataclass(frozen=True)
 class Measurement:
-    """One run of one system: rates are over wall clock, memory is summed over processes.
+    """One run of one system. The speed is measured in wall-clock time, and the memory is summed over the processes.
 
     Args:
         busy_seconds: The time per batch for which a process's cores were busy, including their work for the network.
@@ -95,6 +101,7 @@ class Results:
     Args:
         systems: The compared systems, in the order of the first round.
         measurements: The runs, in the order in which they were made.
+        allocator: The name of the memory allocator that all systems use, such as ``"glibc"`` or ``"pool"``.
     """
 
     plan: BenchPlan

@@ -49,6 +49,8 @@ class Spec(WorkerTask):
         rendezvous: The path of a file that does not exist yet, through which the processes find each other.
         cores: The cores that this process may use; None for all.
         link: The network interface whose sent bytes are counted; None to compute the bytes instead.
+        system: What to time. Its ``kind`` selects the loop, such as ``"plain"``, ``"ddp"``, or ``"waves"`` for Wavelet,
+            and its other fields give the processes, the threads and the loop's settings.
     """
 
     system: System

@@ -1,4 +1,8 @@
-"""Formats a benchmark's results as a table and as JSON fields, and shows its progress."""
+"""Formats a benchmark's results as a table and as JSON fields, and shows its progress.
+
+A `Results` holds all runs of one job under one allocator, and its ``plan`` holds the benchmark's settings. A
+`SystemRow` holds the medians of one system. ``over_ranks`` says that the benchmark ran on several ranks.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +17,8 @@ from wavelet.tools.bench.systems import Precision, System
 from wavelet.tools.bench.verdict import SystemRow, geometric_means, judge, judge_ranks, limits, make_rows
 from wavelet.tools.report.progress import Bar
 
+# For each value of `over_ranks`, the tests that select the systems of each section. A system is "like for like" if it
+# updates after every batch with the gradients of all ranks.
 _SECTIONS: dict[bool, tuple[Callable[[System], bool], ...]] = {
     False: (lambda system: not system.compile, lambda system: system.compile),
     True: (

@@ -1,4 +1,8 @@
-"""Summarizes the runs of a benchmark: a row of medians for each system, and how Wavelet compares with the others."""
+"""Summarizes the runs of a benchmark: a row of medians for each system, and how Wavelet compares with the others.
+
+``results`` holds all runs of one job under one allocator. ``results.rate(system)`` is a system's median samples per
+second, and the systems of the kind ``"waves"`` are Wavelet's.
+"""
 
 from __future__ import annotations
 

@@ -167,6 +167,7 @@ def judge(rates: dict[Any, float], schedules: dict[Any, Schedule] | None = None)
 
     Args:
         schedules: The schedule that each engine ran. If None, the default is assumed to have run two waves.
+        rates: The samples per second of the plain loop (key ``"plain"``), one wave (key 1) and the default (key 2).
     """
     if schedules and schedules[2].waves == 1:
         return _judge_one_wave(rates[2] / rates["plain"], schedules[2])

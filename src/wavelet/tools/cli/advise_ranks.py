@@ -63,7 +63,12 @@ class CandidateRun:
 
 
 def advise_ranks(load: Callable[[], Job], steps: int, tolerance: float) -> dict[str, Any]:
-    """Print the advice, and return its JSON fields. ``load`` makes the job anew for each run.
+    """Print the advice, and return its JSON fields.
+
+    Args:
+        load: A function that builds the job anew, so that each candidate starts from the same weights.
+        steps: The number of batches that each candidate trains on each rank.
+        tolerance: The fraction of the default's decrease in loss that a faster candidate may give up.
 
     Raises:
         CommandError: DDP or FSDP wraps the model, or all ranks have the same first batch.

@@ -51,7 +51,13 @@ def default_steps(job: str) -> int:
 
 
 def bench_paired(tasks: Sequence[PairedTask], rows: Sequence[str], target: JsonFile | None) -> None:
-    """Measure and print each job. The JSON file is rewritten after each, so an interruption keeps finished jobs."""
+    """Measure and print each job. The JSON file is rewritten after each, so an interruption keeps finished jobs.
+
+    Args:
+        tasks: One task for each job, with its number of rounds and its number of batches per round.
+        rows: The names of the systems to compare with the plain loop as written, which always runs.
+        target: The file of ``--json``, or None.
+    """
     settings = FINE_TUNING.get()
     for task in tasks:  # refuse bad input before any time is spent
         if task.job in suite.JOBS:

@@ -52,6 +52,7 @@ class BenchSetting:
         seconds: The approximate duration of a timed run, or None if `steps` is given.
         steps: The number of timed batches per rank, or None if `seconds` is given.
         period: The longest synchronization period among the strategies, in updates, or 1 without strategies.
+        rate: The bandwidth of each rank's simulated link, such as ``"500mbit"``, or None to use the loopback.
     """
 
     systems: Sequence[System]
@@ -69,7 +70,7 @@ class BenchSetting:
 
 
 def bench_systems(jobs: Sequence[str], setting: BenchSetting, target: JsonFile | None, *, demo: bool) -> None:
-    """Measure and print each job."""
+    """Measure and print each job. ``target`` is the file of ``--json``, which is rewritten after each table."""
     plans = [_plan(job, setting) for job in dict.fromkeys(jobs)]
     threads = threads_of_rank(setting.ranks)
     systems = setting.systems or choose_systems_over_ranks(setting.ranks, threads, dict.fromkeys(PRECISIONS, 1))

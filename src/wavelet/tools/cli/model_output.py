@@ -25,6 +25,7 @@ class ModelOutput:
 
     Args:
         adapter_only: Whether to write only the LoRA adapters, without the pretrained weights.
+        job: The job or model as the command line names it, which decides between a folder and a file.
 
     Raises:
         CommandError: The path cannot be written, or is already in use and `force` is false.

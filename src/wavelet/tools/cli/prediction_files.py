@@ -1,4 +1,8 @@
-"""Writes predictions as CSV or as JSON Lines."""
+"""Writes predictions as CSV or as JSON Lines.
+
+A prediction has a ``label`` and a ``score``, which is the label's probability or, for regression, the predicted number.
+Its ``row`` is the input, whose ``name`` is a file's path or a place such as ``line 3 of test.csv``.
+"""
 
 from __future__ import annotations
 

@@ -51,6 +51,11 @@ Validate = Annotated[
 class Recipe:
     """The learning-rate schedule and the precision that were asked for.
 
+    Args:
+        shape: The learning rate's curve after the warm-up.
+        warmup: The length of the warm-up, as a number of updates or as a percentage of the run, such as ``"5%"``.
+        update: The update rule, or None for the default. A schedule needs the synchronous rule.
+
     Raises:
         CommandError: The options are malformed or conflict.
     """

@@ -60,7 +60,16 @@ def page_of_run(
     *,
     compares: bool = True,
 ) -> str:
-    """Return a run's HTML report. With ``compares``, it adds other plans, measured on copies or predicted."""
+    """Return the HTML report of a finished training run.
+
+    Args:
+        plan: The memory plan under which the timeline was recorded, with the profile of a step's memory and time.
+        spans: The timeline, as intervals in which a wave computes or waits.
+        batch: One of the job's batches, on which the comparisons are measured.
+        run: The run's speed, losses and schedule. If ``run.is_replayed``, the plan and the timeline come from a copy
+            that ran afterwards.
+        compares: Whether to add other plans, which are measured on copies of the model or predicted.
+    """
     found, sentences = plan.profile, [f"Schedule: {run.schedule}."]
     if plan.update == "synchronous" and run.schedule.waves == 1 and is_serial(spans):  # though the plan allows more
         plan = replace(plan, waves=1, interlock=Interlock(((),) * plan.profile.num_blocks))

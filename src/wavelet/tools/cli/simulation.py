@@ -74,7 +74,19 @@ def run_simulation(
     target: JsonFile | None,
     page: OutputFile | None,
 ) -> None:
-    """Simulate the cluster, also at other ``world_sizes`` and ``link_rates`` in bytes/s, and report the results."""
+    """Simulate each strategy on the cluster, and print and write the results.
+
+    Args:
+        path: The cluster's TOML file, which the report names.
+        described: The contents of that file.
+        model: The times and the gradient sizes of the model's layers.
+        strategies: The ways to train that are compared, such as DDP and local SGD.
+        world_sizes: Other numbers of ranks to simulate.
+        link_rates: Other bandwidths between hosts to simulate, in bytes per second.
+        stages: The number of stages for a comparison with pipelines and FSDP2, or None to leave that out.
+        target: The file of ``--json``, or None.
+        page: The file of ``--report``, or None.
+    """
     cluster, alone = described.cluster, model.layers_for(strategies[0]).alone
     outcomes_on = partial(compare, strategies, model.layers_for, alone=alone)
     numbers, bandwidths = world_sizes, link_rates
@@ -266,6 +278,9 @@ class SimulatedModel:
     """The model to simulate. `layers` holds its timings for each number of waves.
 
     `interlocks` says, for each number of waves, where a forward waits for memory. An entry is None without a budget.
+
+    `workloads` holds the measured times of several batches under the ``"plain"`` loop and under the ``"default"``. It
+    is empty if no job was measured.
     """
 
     name: str

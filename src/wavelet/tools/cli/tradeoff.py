@@ -1,4 +1,7 @@
-"""Measures a job's speed and memory with the plain loop, and with the default rule under decreasing budgets."""
+"""Measures a job's speed and memory with the plain loop, and with the default rule under decreasing budgets.
+
+A budget such as ``"2x"`` is a multiple of one wave's step memory, and an integer budget is a total in bytes.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Prints and writes the results of `wavelet train`."""
+"""Prints and writes the results of `wavelet train`.
+
+``outcome`` is the finished run. Its ``fields`` are the results under their JSON keys, its ``spans`` are the recorded
+timeline, and its ``schedule`` is the one that most batches ran.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +61,10 @@ def draw(
     *,
     compares: bool,
 ) -> None:
-    """Write the report and the trace. A report that ``compares`` also measures other ways to train the job."""
+    """Write the HTML report to ``page`` and the Perfetto trace to ``traced``, each unless it is None.
+
+    With ``compares``, the report also measures other ways to train the job.
+    """
     from wavelet.tools.cli.reports import page_of_run
     from wavelet.tools.report.page import RunSummary
     from wavelet.tools.report.trace import trace_events
@@ -108,7 +115,12 @@ def _losses(fields: dict[str, Any]) -> Losses:
 
 
 def show_result(job: Job, loop: Loop, options: dict[str, Any], outcome: TrainingResult, agreement: str | None) -> None:
-    """Print the final table."""
+    """Print the final table.
+
+    Args:
+        options: The engine's arguments, updated with the result of `decided`.
+        agreement: The exchange as text, such as ``AllReduce()``, or None on one rank.
+    """
     engine = loop.engine if isinstance(loop, WavesLoop) else None
     plan, fields = engine.plan if engine else None, outcome.fields
     num_waves = outcome.schedule.waves if outcome.schedule else options["waves"]

@@ -68,7 +68,10 @@ class TrainingResult:
         return bool(self.metrics and self.metrics.matrix and self.metrics.matrix.only_prediction())
 
     def going_back_to(self, step: int | None) -> TrainingResult:
-        """Move the final validation to the earlier ones, since the weights after ``step`` replace the last weights."""
+        """Return the result after ``--keep-best`` has restored the weights that the model had after ``step`` batches.
+
+        The final validation describes the discarded weights, so it moves to the list of earlier validations.
+        """
         assert self.metrics is not None
         last = {"step": (self.fields["resumed_from"] or 0) + self.fields["steps"], **self.metrics.numbers()}
         unknown = {f"validation_{name}": None for name in self.metrics.numbers()}
@@ -150,7 +153,23 @@ def run(
     saver: Saver | None = None,
     best: BestEpoch | None = None,
 ) -> TrainingResult:
-    """Train until the end or until `stop`. The clock starts after the warm-up and the batches that are recorded."""
+    """Train until the end or until a signal. The speed is timed after the warm-up and the recorded batches.
+
+    Args:
+        job: The model with its optimizer, loss and data.
+        loop: The plain loop or Wavelet's engine, which this function enters and closes.
+        waves: The number of waves, which sets the length of the warm-up and how late losses are read.
+        steps: The number of batches in the whole run, including those before a resume, or None to count epochs.
+        epochs: The number of epochs if ``steps`` is None. The default is one.
+        record: Whether to record the timeline of some batches, for a report or a trace.
+        validator: The object that computes the validation metrics.
+        validates_epochs: Whether to validate before the first batch of each epoch.
+        stop: The signal handler that says when Ctrl-C, SIGTERM or SIGHUP ends the run early.
+        phases: The log of the time spent on work other than training, such as checks, audits and validation. The steady
+            speed excludes that time.
+        saver: The writer of checkpoints, which then also supplies the batches, or None without ``--save``.
+        best: The holder of the weights with the best validation so far, or None without ``--keep-best``.
+    """
     position, source = _batches(job, loop, None if steps else epochs or 1, stop, saver)
     schedules: Counter[Schedule] = Counter()
     if isinstance(loop, WavesLoop):
@@ -176,9 +195,11 @@ def run(
 
     with Bar(job.name, total) as bar, phases.shown_on(bar), loop:
         bar.update(before)
+        # `behind` is the number of later batches that are submitted before a batch's loss is read.
         warmup, behind = warmup_batches(waves), 0
         if isinstance(loop, WavesLoop) and loop.engine.update == "synchronous":
-            # Neither the end of the warm-up nor reading a loss may separate batches that could overlap.
+            # The loop queues the batches of one update so that they can overlap. Reading a loss or ending the warm-up
+            # would run the queue early. So losses are read an update late, and the warm-up ends with an update.
             behind = loop.engine.accumulate - 1
             warmup += -(loop.engine.runtime.num_accumulated + warmup) % loop.engine.accumulate
         count = warmup if left is None else min(warmup, left)
@@ -219,6 +240,7 @@ def run(
         "losses": losses,
         "resumed_from": before or None,
     }
+    # `_counting` counts a batch only when the next one is requested, so it may have missed the last batch.
     if losses and isinstance(loop, WavesLoop) and len(losses) > schedules.total():
         schedules[loop.engine.schedule] += 1
     return TrainingResult(fields, spans, most_common(schedules))

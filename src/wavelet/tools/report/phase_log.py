@@ -1,4 +1,7 @@
-"""Says which phase a command is in, and adds up the time of each."""
+"""Says which phase a command is in, and adds up the time of each.
+
+A *phase* is slow work other than the training steps themselves, such as loading the model or auditing a gradient.
+"""
 
 from __future__ import annotations
 

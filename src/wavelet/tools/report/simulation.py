@@ -1,4 +1,9 @@
-"""Presents the results of a cluster simulation as tables, a summary and an HTML page."""
+"""Presents the results of a cluster simulation as tables, a summary and an HTML page.
+
+An `Outcome` is one strategy's simulated result on one cluster. Its ``seconds`` per iteration consist of computing,
+*exposed* communication that computing does not hide, and waiting. Its ``efficiency`` is the speed per rank relative to
+one rank alone, and ``of_weights`` says that the strategy exchanges weights instead of gradients.
+"""
 
 from __future__ import annotations
 

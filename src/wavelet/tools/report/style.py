@@ -8,7 +8,17 @@ from typing import Any
 
 @dataclass(frozen=True)
 class Colours:
-    """One colour for each meaning. The kinds of work differ in lightness too, so that hue is never needed."""
+    """One colour for each meaning. The kinds of work differ in lightness too, so that hue is never needed.
+
+    Args:
+        paper, card: The backgrounds of the page and of the boxes on it.
+        ink, soft: The main text, and secondary text such as tick labels.
+        line: The axes and the grid.
+        accent: Wavelet's own results in a comparison.
+        ready: The memory that is always set aside.
+        forward, backward, turn, wait: The bars of the timeline. A turn is the communication and the update.
+        waves: The memory of each wave.
+    """
 
     paper: str
     card: str

@@ -1,4 +1,9 @@
-"""Builds and draws a run's timeline: each wave's work and memory over time, as measured or as a plan predicts."""
+"""Builds and draws a run's timeline: each wave's work and memory over time, as measured or as a plan predicts.
+
+The model runs as a sequence of *blocks*, and a forward may wait for free memory at the *gate* before each block. The
+``plan`` is the engine's memory plan, which decides those waits. Its ``profile`` gives the bytes that a batch holds at
+each block of the forward (``rising``) and of the backward (``falling``).
+"""
 
 from __future__ import annotations
 

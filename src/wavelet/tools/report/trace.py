@@ -16,7 +16,7 @@ def trace_events(spans: Sequence[TimelineSpan], profile: Profile, num_waves: int
     """The JSON object of a trace: a track for each wave, and a counter of what each holds, in bytes.
 
     Args:
-        spans: The result of `measured_spans` or `predicted_spans`.
+        spans: The intervals in which a wave computes one block of the model, updates the weights or waits.
         profile: The memory profile, which gives the bytes that are held at each block.
     """
     events = [*_work(spans), *_counters(spans, profile, num_waves)]

@@ -48,6 +48,11 @@ class PairedResults:
 def compare(task: PairedTask, rows: Sequence[str], progress: Callable[[str, Event], None]) -> PairedResults:
     """Measure `rows` against the loop as written. ``grouped`` is left out where there is no padding.
 
+    Args:
+        task: The job, its device, the number of rounds, and the number of batches in a round.
+        rows: The names of the systems to measure. ``grouped`` is a tuned loop on batches that are grouped by length.
+        progress: A callback that gets a row's name and an event, when the row starts and after each of its rounds.
+
     Raises:
         RunFailed: The loop as written failed, so there is nothing to compare with.
     """

@@ -35,7 +35,12 @@ _GROUPING_WINDOW = 50
 
 
 def run_row(task: PairedTask) -> dict[str, Any]:
-    """Pause at ``ready`` and after each ``round``; in one more turn, return the totals."""
+    """Train one system for ``task.rounds`` rounds of ``task.steps`` batches, and return the totals of the run.
+
+    ``task.row`` names the system: ``written`` for the plain loop as written, one of the `TUNED` plain loops, or a key
+    of `ENGINE_OPTIONS` for Wavelet. The worker reports to the benchmark's main process and waits for its next turn
+    after the warm-up (the event ``ready``) and after each round (the event ``round``).
+    """
     job = _load(task)
     first, *batches = itertools.islice(LoaderPosition(job.loader), 1 + task.rounds * task.steps)
     padded = isinstance(job, PretrainedJob) and job.tokenizer is not None

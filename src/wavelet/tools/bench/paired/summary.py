@@ -1,4 +1,8 @@
-"""Summarizes the paired benchmark for its JSON file: each system's results, the sources of the gain, and means."""
+"""Summarizes the paired benchmark for its JSON file: each system's results, the sources of the gain, and means.
+
+A *row* is one of the compared systems, and the row ``written`` is the plain loop as written. ``comparison`` holds the
+measurements of one job. Each of its ``groups`` is a set of rows that took turns, and includes ``written``.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +14,7 @@ from wavelet.tools.bench.paired.rounds import PairedResults, RowEvents
 from wavelet.tools.bench.paired.task import ROWS
 from wavelet.tools.bench.turns import Spread, speedups
 
+# Each gain is the speed of the first row relative to the second.
 GAINS = {
     "tuning": ("tuned", "written"),
     "skipping": ("one-wave", "tuned"),

@@ -39,7 +39,12 @@ BASELINES = {**dict.fromkeys((ACCUMULATED, *_OPTIONS), ACCUMULATED), PLAIN: PLAI
 
 
 def compare(paper_model: PaperModel, size: Size, device: torch.device, rounds: int) -> dict[str, dict[str, Any]]:
-    """Return the rows of `measure`. On several ranks the plain loops use DDP."""
+    """Return each system's times, step memory and schedule. On several ranks the plain loops use DDP.
+
+    Args:
+        paper_model: One of the paper's models, which builds fresh copies of its network and random batches.
+        size: The number of samples in a rank's batch, and the side of an image or the length of a text.
+    """
     rank, num_ranks = (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)
     seeds = range(rank * BATCHES_PER_UPDATE, (rank + 1) * BATCHES_PER_UPDATE)
     batches = [paper_model.batch(size, seed, device) for seed in seeds]

@@ -30,7 +30,12 @@ _MICROBATCHES_PER_RANK = 2
 
 
 def compare(paper_model: PaperModel, size: Size, device: torch.device, rounds: int) -> dict[str, dict[str, Any]]:
-    """Return the rows of `measure`. All systems train the batches of all ranks in one update."""
+    """Return each system's times, step memory and schedule. All systems train all ranks' batches in one update.
+
+    Args:
+        paper_model: One of the paper's models. It builds a sequence of *units*, between which it can be partitioned.
+        size: The number of samples in a rank's batch, and the side of an image or the length of a text.
+    """
     rank, num_ranks = dist.get_rank(), dist.get_world_size()
     batches = [paper_model.batch(size, seed, device) for seed in range(num_ranks)]
     together = torch.cat([inputs for inputs, _ in batches]), torch.cat([targets for _, targets in batches])

@@ -43,7 +43,8 @@ class GpuNeed(NamedTuple):
 def gpu_need(paper_model: PaperModel, num_ranks: int, *, is_partitioned: bool = False) -> GpuNeed:
     """Return the memory that data parallelism needs, or with ``is_partitioned`` model parallelism.
 
-    Model parallelism has fewer copies of the weights.
+    Model parallelism has fewer copies of the weights. ``paper_model`` builds the network as a sequence of *units*,
+    between which it can be partitioned, and ``paper_model.on_gpu`` is the size of its batch on a GPU.
 
     Raises:
         ImportError: The model's library is missing.
