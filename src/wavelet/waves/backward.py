@@ -19,13 +19,16 @@ from wavelet.waves.turns import Stopped, Turns
 from wavelet.waves.weight_gradients import Lookup, WeightGradient, find_weight_gradients
 
 _MAX_QUEUED = 8
-"""Weight gradients that may wait for the other wave. Each keeps an activation and its gradient in memory."""
+"""The most weight gradients that may be queued for the other wave. Each holds an activation and its gradient."""
 _MAX_QUEUED_FOR_FORWARD = 2
 """The limit if the helper is a forward, which is itself waiting for the memory that the queue holds."""
 
 
 class Accumulation:
     """Orders the backwards of one batch: each adds to a parameter only after all earlier ones have.
+
+    Args:
+        turns: Lets the backwards' threads wait for each other, and holds the first error of any thread.
 
     Attributes:
         postponed: For each backward, the rows of tied embeddings, which are added when all backwards are done. They

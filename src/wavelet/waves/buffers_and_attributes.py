@@ -151,6 +151,10 @@ def write(values: Mapping[Slot, Any], modules: Sequence[nn.Module]) -> None:
 class Attributes:
     """Tracks the plain attributes of the user's modules.
 
+    An attribute that the user assigns is collected in ``changed``, to be written to the replicas. An attribute that the
+    forward assigns, such as a counter of steps, is *passed on*: it is copied from the replica to the user's modules
+    after each forward, and so reaches the next forward on any replica.
+
     Args:
         modules: The user's modules, in the order of ``model.modules()``.
     """

@@ -30,7 +30,8 @@ class Forwarded(NamedTuple):
     Args:
         loss: The weighted loss; None if the microbatch has nothing to learn from.
         graph: The loss's autograd graph; None for torch's own ``backward()``, which needs a serial schedule.
-        watcher: Is notified when the backward is done.
+        watcher: The callbacks that are told when the backward is done, so that a forward which waits for memory can go
+            on.
         obstacle: The reason why the rest of the batch must run serially, or None.
         around: Returns the context in which the backward runs.
     """
@@ -78,6 +79,10 @@ class Executor:
 
     def run(self, schedule: Schedule, work: Work) -> Refusal | None:
         """Add the gradients of all microbatches to ``.grad``. Raises the first error of any wave, unchanged.
+
+        Args:
+            schedule: The order of the forwards and backwards, and the wave and number of threads of each.
+            work: Runs the forward of each microbatch and returns its loss. The executor runs the backwards.
 
         Returns:
             The obstacle that made the batch run serially in spite of ``schedule``, or None.

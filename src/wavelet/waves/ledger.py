@@ -59,6 +59,10 @@ class Products:
 class Ledger:
     """The record of one attempt at a batch.
 
+    The function mode and all kernels of the attempt share one ledger. A *part* is a `Feature` that belongs to the fast
+    path, such as skipping or one kernel. `decline` records that a part has left a call to torch, which is harmless.
+    `note` and `stop` record a failure, after which the batch must be repeated without that part.
+
     Args:
         parts: The parts of the fast path that may be used.
         is_trial: Whether a few samples stand for a batch, so that each part is used however little it saves.

@@ -135,7 +135,8 @@ class OperatorObserver:
         state: The snapshots of the modules whose parameters are watched.
         loss_state: The state that the loss reaches, with the other tensors whose writes must be undone.
         allows_backward: False interrupts a backward inside the loss, before it has changed any gradient.
-        program: The known calls, if an attempt that calls anything else will be abandoned.
+        program: The calls that earlier forwards of this kind of batch have made. Any other call will make the engine
+            abandon the attempt, so all its effects are kept undoable. With None, no call counts as new.
         before_call: Sees each call first, and may wait or raise `Refused`.
 
     Attributes:

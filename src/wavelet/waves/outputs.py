@@ -1,4 +1,8 @@
-"""Flattens and compares the outputs that a loss function returns beside its loss, and drops their caches."""
+"""Flattens and compares the outputs that a loss function returns beside its loss, and drops their caches.
+
+An integration postpones some calls that the user's loss makes, such as updates of metrics, until the batch is done. The
+arguments of these *postponed calls* are returned among the outputs.
+"""
 
 from __future__ import annotations
 

@@ -110,9 +110,13 @@ class Program:
     def add(
         self, calls: set[Call | None], modules: dict[int, nn.Module], paths: dict[int, str], more: set[str]
     ) -> Refusal | None:
-        """Add what a forward has called and ``more`` names. Returns why the batch needs an audit, if any is new.
+        """Add what a forward has called. If anything is new, return why the batch needs an audit.
 
-        Both the called ``modules`` and the ``paths`` of the model's own are given by their ids.
+        Args:
+            calls: The forward's calls of torch's functions, from `describe_call`.
+            modules: The modules that the forward has called, by id.
+            paths: The name of each of the model's own modules, by id.
+            more: Descriptions of anything else that an audit must have seen, such as a write to a parameter.
         """
         names = more | {_name_of_call(call) for call in filter(None, calls - self._calls) if not self.knows(call)}
         self._calls |= calls

@@ -91,7 +91,7 @@ class Snapshot:
 
     Args:
         modules: Pairs of path and module, as from ``named_modules``, or the modules' current contents.
-        tensors: False captures no state of tensors, for a caller that looks only at attributes.
+        tensors: Whether to capture the state of tensors too. A caller that looks only at attributes passes False.
     """
 
     def __init__(self, modules: Iterable[tuple[str, nn.Module]] | ModuleContents, *, tensors: bool = True) -> None:

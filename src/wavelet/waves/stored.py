@@ -41,7 +41,10 @@ class Key(NamedTuple):
 
 
 class StoredRecord:
-    """Saves the fields that have a `Key`. The entries of a field that is itself a record stand beside the others."""
+    """The base of dataclasses that save their fields with a `Key` in a state dict.
+
+    A field whose type is another `StoredRecord` needs no `Key`. Its entries are merged into the same flat dict.
+    """
 
     def state_dict(self) -> dict[str, Any]:
         """Return plain values."""

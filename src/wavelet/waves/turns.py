@@ -24,24 +24,32 @@ _SUSPENDED = 1.0
 
 
 class Turns:
-    """The state that the caller's thread and the waves' threads wait on, including the first failure of any of them.
+    """A condition variable for the caller's thread and the waves' threads, with a timeout and a shared error.
+
+    The caller is the thread that has called the engine. A thread that changes something calls `changed`, and the
+    waiting threads then test their conditions again. The class itself does not decide which thread goes next.
 
     Args:
-        timeout: The seconds without progress after which `wait` raises.
+        timeout: The seconds without progress after which `wait` raises. Each call of `changed` or `reached` counts as
+            progress.
+
+    Attributes:
+        failure: The error of the earliest batch that has failed, or None.
+        doing: Returns a description of what the waves are doing, for the message of a timeout.
     """
 
     def __init__(self, timeout: float) -> None:
         self.timeout = min(float(timeout), threading.TIMEOUT_MAX / 2)  # the lock rejects a longer timeout
         self.failure: BaseException | None = None
-        self.doing: Callable[[], str] = str  # says in words what the waves do
+        self.doing: Callable[[], str] = str  # ``str()`` returns an empty description
         self._stopped_from = math.inf
         self._lock = threading.RLock()  # used directly: Ctrl-C inside a condition's `with` could leave it held
         self._changed = threading.Condition(self._lock)  # where waves wait
-        self._callers = threading.Condition(self._lock)  # where the caller waits: a position reached wakes no wave
+        self._callers = threading.Condition(self._lock)  # where the caller waits, so that `reached` wakes no wave
         self._moved = time.monotonic()
 
     def changed(self, change: Callable[[], None] | None = None) -> None:
-        """Make ``change`` visible to every waiting thread, as progress."""
+        """Call ``change`` under the lock, restart the timeout, and wake every waiting thread."""
         with self._lock:
             if change is not None:
                 change()
@@ -49,7 +57,7 @@ class Turns:
             self._wake_all()
 
     def reached(self) -> None:
-        """Wake the caller, because a backward has reached the position that it waits for."""
+        """Wake only the caller, whose forward waits until a backward has got far enough to free memory."""
         with self._lock:
             self._moved = time.monotonic()
             self._callers.notify_all()
@@ -63,13 +71,14 @@ class Turns:
             self._wake_all()
 
     def lost(self, number: float) -> bool:
-        """Whether batch ``number``, if it is not done, never will be."""
+        """Whether a failure has ended batch ``number`` or an earlier batch, so that no more work is done for it."""
         return self._stopped_from != math.inf and number >= self._stopped_from
 
     def wait_in_wave(self, number: Callable[[], float], ready: Callable[[], bool]) -> None:
         """In a wave's thread: wait until ``ready()``, or raise `Stopped` once its batch ``number()`` is lost.
 
-        A wave without a batch waits as number infinity: it ends with any failure, but never leaves a batch behind.
+        ``number`` returns infinity while the wave is idle, so any failure ends an idle wave. It is called again after
+        each wake-up, so a wave that has meanwhile got a batch from before the failure still finishes that batch.
         """
         with self._lock:
             while not (self.lost(number()) or ready()):

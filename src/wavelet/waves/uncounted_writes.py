@@ -36,7 +36,11 @@ class _Watched(NamedTuple):
 
 
 class UncountedWrites:
-    """Copies an activation that a kernel relies on when the forward gets at its memory, and compares it afterwards."""
+    """Copies an activation that a kernel relies on when the forward gets at its memory, and compares it afterwards.
+
+    A fast kernel is named by its `Feature`, so that the batch can be repeated without a kernel whose activation was
+    written.
+    """
 
     def __init__(self) -> None:
         self._dependents: WeakKeyDictionary[UntypedStorage, Feature] = WeakKeyDictionary()

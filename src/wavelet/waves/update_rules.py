@@ -22,7 +22,8 @@ class UpdateSettings:
     Args:
         accumulate: The number of batches in one update.
         clip_grad_norm: The norm to which the gradient is clipped. Infinity computes the norm without clipping.
-        resync: The number of its own updates after which a wave averages with its predecessor; None for never.
+        resync: Under ``update="neighbour"``, the number of its own updates after which a wave averages its weights with
+            the previous wave's; None for never.
     """
 
     accumulate: int = 1

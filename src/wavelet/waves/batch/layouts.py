@@ -166,6 +166,10 @@ class Layout:
 class Padding:
     """The padding of one batch, as its masks, labels, lengths and padding ids show it.
 
+    Args:
+        sides_of: Finds the groups of tensors that are padded together, given the batch's tensors by name.
+        evaluates: Whether the batch has no backward, in which case a shared prefix must be longer to pay.
+
     Attributes:
         features: The batch's padded sequences of floats, each with the mask of its real positions.
         min_shared: The share of the real tokens that must repeat a prefix for sharing to pay.

@@ -45,7 +45,13 @@ def best_groups(
 ) -> cost.Grouping:
     """Return the best of the grouping ``by_length`` and the groupings by prefix that have as many groups or fewer.
 
-    The other arguments are those of `cost.best_groups`.
+    A grouping lists the sample indexes of each microbatch.
+
+    Args:
+        lengths: The length of each sample in each group of tensors that can be trimmed.
+        overhead: The fixed cost of one microbatch, in tokens.
+        overlaps: Whether the microbatches run in two waves.
+        padding: The cost of a token of padding, relative to a real token.
     """
     tokens, all_lengths = prefixes
     # The cost model counts only the fields that it can trim. Equal prompts have no padding, and so are not counted.

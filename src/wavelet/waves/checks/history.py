@@ -25,7 +25,7 @@ FIRST_REGULAR_AUDIT = 64
 """The batch of the first audit that no change has caused. An audit takes up to six steps. A run of a few hundred steps
 can afford only this audit, beside the audits of its first batch and its first update."""
 _FIRST_LOOK, _LONGEST_WITHOUT_LOOK = 4, 64
-"""Batch numbers for `next_look`. A look in vain costs at most a step, so a long run loses less than 2%."""
+"""The first result of `next_look`, and its longest interval. A vain try costs at most a step, or under 2% of a run."""
 _RETRY_GROWTH = 4
 _NEVER = sys.maxsize
 _RESHAPING = (

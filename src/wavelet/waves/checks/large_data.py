@@ -39,7 +39,8 @@ _is_watching = ContextVar("is_watching", default=False)
 def reporting_writes(state: LossState, model: nn.Module) -> Iterator[None]:
     """Warn, once per name, of large data that has changed when this context ends.
 
-    The context must cover both the calls of the loss and the restoring of ``state``.
+    ``state`` is the snapshot of the variables that the loss reaches, and lists the data that it was unable to copy. The
+    context must cover both the calls of the loss and the restoring of ``state``.
     """
     if _is_watching.get():  # the outer rehearsal will see the change, and hides the warnings of this one
         yield

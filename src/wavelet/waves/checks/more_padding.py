@@ -50,6 +50,11 @@ def with_more_padding(rows: Rows, indexes: list[int], sides: Sequence[Side], *, 
     """Yield some samples of a batch in each of the three ways that differs from the earlier ones.
 
     The samples never have more tokens than the batch. Without ``may_widen``, they are no wider than its longest text.
+
+    Args:
+        rows: The batch, with the function that selects its samples.
+        indexes: The samples to shorten and pad.
+        sides: The groups of the batch's tensors that are padded together, with their padding values.
     """
     fields = fields_of(rows.batch)
     chosen = fields_of(rows.select(indexes))

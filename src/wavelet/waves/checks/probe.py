@@ -269,11 +269,11 @@ class Checker(CheckClock):
     """The base of the classes that check the engine's loss function.
 
     Args:
-        model, loss, device: The engine's model, loss function and device.
-        others: Receives the modules outside the model that the loss calls, by id.
+        others: The modules outside the model that the loss calls, by id. Each check adds the modules that it finds.
         precision: The precision that the engine's options set. The caller's own autocast is read at each check.
         has_one_forward: Whether the checked feature calls the loss once per batch; see `Probe.expect_one_forward`.
         evaluates: Whether the function is evaluated without gradients, so that shadows verify what it writes.
+        model, loss, device: The engine's model, loss function and device.
     """
 
     def __init__(

@@ -107,6 +107,11 @@ class Owner(NamedTuple):
 class Reach:
     """The objects that a loss function and the model's own forward can reach.
 
+    Args:
+        loss: The engine's loss function. If an integration has wrapped the user's function, the search starts at the
+            user's function.
+        tree: The model, with cached lists of its modules and their classes.
+
     Attributes:
         values: Each reached object other than a number, a string or a container, once.
         containers, large_containers: The mutable containers within `MAX_ITEMS`, and those beyond it.

@@ -28,7 +28,12 @@ _this_thread = threading.local()
 
 
 class SavedState(NamedTuple):
-    """What a `rehearsal` restores, which also tells what has changed so far."""
+    """The snapshots that a `rehearsal` restores. They can also tell what has changed so far.
+
+    Args:
+        modules: The snapshots of the model and of the other modules that the loss calls.
+        of_loss: The snapshot of the variables and objects that the loss function reaches.
+    """
 
     modules: ModuleChanges
     of_loss: LossState
@@ -40,7 +45,8 @@ def rehearsal(
 ) -> Iterator[SavedState]:
     """Set the gradients aside. Afterwards restore them, the random state, the modules and all that ``loss`` reaches.
 
-    The restored modules are the model's, the ``others`` and, with ``watches``, any module that was called.
+    The restored modules are the model's, the ``others`` that the loss is known to call, such as a teacher, and, with
+    ``watches``, any module that was called inside the context.
     """
     parameters = list(model.parameters())
     for parameter in parameters:

@@ -1,4 +1,8 @@
-"""Chooses the few samples of a batch on which a check runs."""
+"""Chooses the few samples of a batch on which a check runs.
+
+``rows`` is the batch, with the function that selects its samples. ``sides`` are the groups of its tensors that are
+padded together.
+"""
 
 from __future__ import annotations
 

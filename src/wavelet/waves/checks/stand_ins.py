@@ -29,7 +29,8 @@ class StandIns(enum.Enum):
 def write_stand_ins(stand_ins: StandIns | None, dense: Tensor, layout: Layout, token_dims: int = 1) -> None:
     """Replace the usual values of the skipped tokens, if ``stand_ins`` asks for others.
 
-    The first ``token_dims`` dimensions count the tokens. It writes in place, so that a budget needs no more room.
+    ``dense`` is an activation with all positions, whose first ``token_dims`` dimensions count the tokens. ``layout``
+    says which tokens were skipped. The activation is written in place, so that a budget needs no more room.
     """
     if stand_ins in (None, StandIns.USUAL):
         return

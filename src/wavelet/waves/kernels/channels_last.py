@@ -96,7 +96,13 @@ class ChannelsLast(Kernel):
         return work >= _least_work()
 
     def call(self, run: Handler, func: Any, args: Any, kwargs: Any, *, is_in_reach: bool) -> Any:
-        """Prepare the operands of any operator, and ``run`` it. Only code that ``is_in_reach`` gets our layout."""
+        """Give the operands of any operator the layout that it may see, and return the operator's result.
+
+        Args:
+            run: Executes ``func`` with the prepared ``args`` and ``kwargs``, in a fast kernel or in torch.
+            is_in_reach: Whether the call may get our layout. That is not so where the call may be repeated without
+                Wavelet's function mode, as inside a custom autograd function.
+        """
         operands = _tensors_in((*args, *kwargs.values()))
         public = self._private.others_among(operands)
         may_have_layout = len(public) < len(operands) or func in _CONVERTING

@@ -25,6 +25,10 @@ class Kernel(ABC):
     that its result cannot be used, it calls ``ledger.note``, and the batch is repeated without the kernel. If a handler
     leaves a call to torch, it gives the reason to ``ledger.decline``.
 
+    Args:
+        ledger: The record that all kernels share during one attempt at a batch. It says which kernels may run, and
+            collects which have run or failed.
+
     Attributes:
         feature: The kernel's name in ``engine.schedule.rewritten`` and in refusals.
         option: The engine's argument that switches the kernel. With None, the kernel is on unless the options ask for

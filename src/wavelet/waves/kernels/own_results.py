@@ -31,7 +31,12 @@ Results = Sequence[Tensor | None]
 
 
 class OwnResults:
-    """Compares the results of one call of a ``feature``, and notes a fault in the ledger."""
+    """Compares the results of one call of a fast kernel with torch's.
+
+    Args:
+        ledger: The record of the audited run. A wrong result is noted there, and fails the audit.
+        feature: The kernel that is blamed for a wrong result.
+    """
 
     def __init__(self, ledger: Ledger, feature: Feature) -> None:
         self._ledger = ledger

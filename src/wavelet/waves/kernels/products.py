@@ -2,6 +2,9 @@
 
 One kernel serves float32. The other serves 16 bits on a processor that has no 16-bit arithmetic; TRL turns on bfloat16
 by default.
+
+Each kernel's ``multiply`` returns a layer's result, or None to leave the call to torch. Its ``ledger`` is the record of
+the current attempt, which says whether there is a memory budget, and is told that the kernel has run.
 """
 
 from __future__ import annotations

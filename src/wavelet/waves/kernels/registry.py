@@ -26,7 +26,10 @@ def parts_without_skipping() -> list[Feature]:
 
 
 def multiply(ledger: Ledger, func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-    """Return the result of a linear layer that skips tokens, by the first kernel that takes it, or else by torch."""
+    """Return the result of a linear layer that skips tokens, by the first kernel that takes it, or else by torch.
+
+    Only the kernels in ``ledger.parts``, which the current attempt may use, are asked.
+    """
     if is_in_transform():  # a deferred layer runs where it is first read, and no kernel has rules for ``torch.func``
         return func(*args, **kwargs)
     if ledger.evaluates and ledger.has_shadows(args):

@@ -1,4 +1,9 @@
-"""Estimates from a profile how much memory training needs and how fast it runs."""
+"""Estimates from a profile how much memory training needs and how fast it runs.
+
+A `Profile` holds the measured memory and time of each block of the model. An `Interlock` is a table that says how far
+earlier backwards must be before a forward starts each block. `Contention` is the factor by which work slows down while
+another wave runs.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +70,11 @@ def waiting_round(waves: int, update: str, accumulate: int) -> int:
 
 
 def contention_under(profile: Profile, interlock: Interlock) -> Contention:
-    """Interpolate the contention between that of free waves and that of a table whose block j waits for position j."""
+    """Estimate the slowdown under an interlock, from how much waiting the interlock demands.
+
+    The profile has measured it for waves that never wait, and under the tightest table, in which block j waits until
+    the previous backward has finished j blocks. This interpolates between the two.
+    """
     if interlock.num_waves == 1:
         return NO_CONTENTION
     tightest = interlock.num_blocks * (interlock.num_blocks + 1) / 2

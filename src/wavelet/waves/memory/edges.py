@@ -66,7 +66,10 @@ class BlockEdges:
 
     @contextmanager
     def forward(self, watcher: Watcher) -> Iterator[None]:
-        """Wrap the forward. Its backward may run later, but before the next forward."""
+        """Wrap the forward. Its backward may run later, but before the next forward.
+
+        ``watcher`` receives this batch's reports. It may measure each block, or make the forward wait for memory.
+        """
         self._watcher = watcher
         self.calls = {}
         self._path = self._paths[0] if self._paths else {}

@@ -31,7 +31,8 @@ class Footprint:
     """The memory measurements for one kind of batch, with a given number of recomputed blocks.
 
     Args:
-        blocks: The modules that start the blocks, as in `wavelet.Profile`; empty before the first measurement.
+        blocks: The name of the module whose call starts each block, with None for the first block. The tuple is empty
+            before the first measurement.
         measured: The measured shapes, each with its bytes, or with None if the activations alone exceeded the budget.
         paths: The module call counts of each path through the model seen so far. The stored bytes are the first path's.
         surcharge: The factor by which the most expensive path exceeds the first.

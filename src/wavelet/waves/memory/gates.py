@@ -1,4 +1,8 @@
-"""Enforces a plan at run time: a forward waits before a block until earlier backwards have freed enough memory."""
+"""Enforces a plan at run time: a forward waits before a block until earlier backwards have freed enough memory.
+
+A *gate* is the start of a block at which a forward may have to wait. A batch's *position* is −1 during its forward,
+then the number of blocks that its backward has finished, and one more than all blocks after its update.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Measures the memory and the time of each block of a model during one step."""
+"""Measures the memory and the time of each block of a model during one step.
+
+Both recorders are `Watcher` objects, whose methods are called as the step advances: ``starts`` before each block of the
+forward, and ``left`` with the ``position``, which is the number of blocks that the backward has finished.
+"""
 
 from __future__ import annotations
 

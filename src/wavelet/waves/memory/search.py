@@ -1,4 +1,9 @@
-"""Searches for the interlock (the table of a forward's waits) that is fastest within a memory budget."""
+"""Searches for the interlock (the table of a forward's waits) that is fastest within a memory budget.
+
+A `Chain` holds one batch's peak memory during each block of its forward (``rising``) and of its backward (``falling``).
+A batch's *position* is the number of blocks that its backward has finished. The interlock has one *entry* for each
+block, with the positions that the earlier batches must reach before a forward starts that block.
+"""
 
 from __future__ import annotations
 

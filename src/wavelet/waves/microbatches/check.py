@@ -78,6 +78,10 @@ class Check:
     A comparison that is tried again in another way uses the same samples, so that it cannot pass through a lucky
     choice.
 
+    The methods take the batch as ``rows``, from which they select samples. Their ``evidence`` is what the comparisons
+    so far have shown, such as the weightings that still match and the padding to trim. A comparison that learns more
+    returns an updated copy.
+
     Args:
         runs: The object that calls the loss function for this check.
         padding_ids: The token ids that may mean padding.

@@ -68,7 +68,11 @@ class CheckedRun(NamedTuple):
 
 
 class CheckRuns:
-    """Runs the loss through a ``probe`` and within a budget's ``limit``.
+    """Makes the calls of the loss function for one gradient check.
+
+    Args:
+        probe: Runs a forward or a backward without side effects, and compresses the gradient by a random projection.
+        limit: The memory that a budget leaves to the check; None without a budget.
 
     Attributes:
         operators: The kinds of autograd node and of `Arrangements` in all runs that had a backward.

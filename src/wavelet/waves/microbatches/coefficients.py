@@ -131,7 +131,11 @@ def updated_form(old: Form | None, new: Form) -> Form:
 
 
 class Coefficients:
-    """Verifies the microbatches of one batch, each after its forward."""
+    """Verifies the microbatches of one batch, each after its forward.
+
+    Args:
+        form: The terms and scales that the gradient check has found, which each microbatch's loss must have too.
+    """
 
     def __init__(self, form: Form) -> None:
         self._form = form

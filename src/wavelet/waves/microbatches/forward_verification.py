@@ -54,7 +54,8 @@ class ForwardVerification:
         covers_model: Whether to restore the model's own modules even without a ``verdict``.
         has_mode: Whether the fast path's mode surrounds the forwards.
         alarms: The collector of conditions that are computed on a GPU and read later.
-        program, before_call: The arguments of the same names for the `OperatorObserver`.
+        program: The calls that earlier forwards have made. The effects of any other call are kept undoable.
+        before_call: Is called before each of torch's functions in a forward, and may wait or raise `Refused`.
     """
 
     def __init__(

@@ -37,7 +37,10 @@ class Leaks:
         self._magnitudes: list[Tensor] = []  # the gradient's magnitude at padding, per watched node that has run
 
     def watch(self, graph: Graph, batch: Any, sides: Sequence[Side]) -> None:
-        """Prepare for the backward of ``graph``, which was computed from ``batch``."""
+        """Prepare for the backward of ``graph``, which was computed from ``batch``.
+
+        ``sides`` are the groups of the batch's tensors that are padded together, and say where the padding is.
+        """
         fields = fields_of(batch)
         for side in sides:
             padding = side.padding(fields)

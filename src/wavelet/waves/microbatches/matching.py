@@ -38,7 +38,13 @@ class SplitError(NamedTuple):
 
 
 class Matcher:
-    """Compares the split and unsplit ``runs`` of one check. With ``needs_outputs``, an unmergeable output fails it."""
+    """Compares the split and unsplit runs of one gradient check.
+
+    Args:
+        runs: Calls the loss function. It repeats a run to measure how much of a difference is rounding.
+        probe: The check's probe, which knows the tolerances for the precision that the forwards have used.
+        needs_outputs: Whether an output that cannot be merged from microbatches fails the check.
+    """
 
     def __init__(self, runs: CheckRuns, probe: Probe, *, needs_outputs: bool) -> None:
         self._runs = runs
@@ -53,7 +59,15 @@ class Matcher:
         whole_run: CheckedRun,
         part_runs: list[CheckedRun],
     ) -> Evidence:
-        """Keep the weightings under which the terms, the ``quantity`` and the outputs of the parts add up."""
+        """Keep the weightings under which the terms, the ``quantity`` and the outputs of the parts add up.
+
+        Args:
+            evidence: What the earlier comparisons have shown. An updated copy is returned.
+            quantity: `GRADIENT` or `LOSS`, whichever ``error_of`` compares.
+            error_of: Returns the error of the weighted microbatches, given the share of each microbatch.
+            whole_run: The run of some samples together.
+            part_runs: The runs of the microbatches of the same samples.
+        """
         was_per_sample = bool(evidence.weightings and evidence.form and evidence.form.per_sample)
         per_sample = _loops_over_samples(whole_run, part_runs) or was_per_sample
         whole, *parts = (

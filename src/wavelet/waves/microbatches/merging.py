@@ -14,6 +14,9 @@ one of these strings, which checkpoints store:
 
 For example, ``"rows 0 -"`` merges logits of shapes (2, 9, 50) and (2, 5, 50), from a batch of width 9, into (4, 9, 50).
 The labels beside them merge by ``"rows 0=-100.0"``.
+
+Throughout this file, ``parts`` has a `Result` for each microbatch, with its outputs, the indexes of its samples and the
+columns that were trimmed from it.
 """
 
 from __future__ import annotations

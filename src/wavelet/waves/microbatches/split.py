@@ -41,7 +41,8 @@ class Split(NamedTuple):
         reason: The explanation that ``engine.schedule`` shows.
         refusal: The reason why the batch stays whole and unchanged, or None if it is split or trimmed.
         shares: Each microbatch's weight in the batch's loss. They are only estimates if ``weighting`` is set.
-        weighting: `REPORTED` or `DIVISOR` if the true shares are known only after the forwards; otherwise empty.
+        weighting: `REPORTED` if the true shares follow from the count that each forward reports, and `DIVISOR` if they
+            follow from the divisor in each loss's graph. It is empty if the shares are known before the forwards.
         verdict: The result of the check that allows this split; None for a whole batch or a split that the user forced.
         counts_targets: Whether a cross-entropy reports its number of targets, rather than only whether it has any.
         needs_skipping: False if the microbatches should run without skipping, since that is as fast in less memory.
@@ -143,6 +144,9 @@ class SkippingCost(NamedTuple):
 @dataclass(frozen=True)
 class SplitRequest:
     """How a batch should be split, if the check allows it.
+
+    The methods take the batch as ``rows``, and as ``evidence`` what the gradient checks have found, such as the cost of
+    a forward and the padding that may be trimmed.
 
     Args:
         count: The number of microbatches that the user asked for; None to choose.

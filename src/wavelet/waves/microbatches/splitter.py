@@ -46,7 +46,14 @@ class Splitter(Checker):
     _has_warned_of_side_effect = False
 
     def split(self, rows: Rows, verdict: Verdict, request: SplitRequest) -> Split:
-        """Split a batch, after a check if ``verdict`` does not cover it. The check updates ``verdict``."""
+        """Split a batch, after a check if ``verdict`` does not cover it. The check updates ``verdict``.
+
+        Args:
+            rows: The batch, with the function that selects its samples.
+            verdict: What earlier checks have found for this kind of batch, and when the next check is due.
+            request: What the options and the budget ask for. Its cost model groups the samples, or returns an
+                *objection*, which is the reason why microbatches would not pay.
+        """
         if rows.size < 2 * verdict.evidence.min_rows:
             return Split.whole(rows.batch, _TOO_FEW)
         was_split = verdict.allows_splitting

@@ -1,6 +1,10 @@
 """The candidate weightings: what a loss may be a mean over, and the share of each microbatch in that.
 
 A weighting is named by a string, such as ``"entries of 'labels' other than -100"``. Checkpoints store these names.
+
+Under `SAMPLES`, a microbatch counts as its number of samples. Under `REPORTED`, it counts as the ``"weight"`` that the
+loss function has returned, or else as the number of targets of its cross-entropy. A microbatch's *share* is its count
+divided by the whole batch's, and multiplies its loss.
 """
 
 from __future__ import annotations

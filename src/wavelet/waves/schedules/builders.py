@@ -31,7 +31,8 @@ def tick_tock(microbatches: int, threads: int, waves: int = 2, tail: Tail = "sha
 
     The first forward runs alone and takes all threads. ``tail`` says how the last backward uses the threads that
     become idle. With ``"shared"``, the wave before it takes over weight gradients. With ``"alone"``, it waits and takes
-    all threads, which suits frozen weights, where a backward ends together with the forward beside it.
+    all threads, which suits frozen weights, where a backward ends together with the forward beside it. With
+    ``"unchanged"``, the last backward keeps one wave's share of the threads, and the others stay idle.
     """
     waves, last = min(waves, microbatches), microbatches - 1
     share = max(1, threads // waves)

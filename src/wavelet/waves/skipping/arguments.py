@@ -57,7 +57,10 @@ def runs_over_features(func: Any, args: Any, kwargs: Any) -> bool:
 
 
 def ranks_features(func: Any, args: Any, kwargs: Any, layout: Layout) -> bool:
-    """Whether an operator that ranks or counts does so among the features of each token, and not among the tokens."""
+    """Whether an operator that ranks or counts does so among the features of each token, and not among the tokens.
+
+    ``layout`` gives the numbers of samples and positions of the tokens that the first argument was computed from.
+    """
     values = args[0]
     name = func.__name__
     if name not in ("sort", "argsort", "topk", "kthvalue", "cumsum"):

@@ -65,6 +65,7 @@ class PackedStep:
     Args:
         call: The function, and the positional and named arguments with which it was called.
         on_rows: Computes the result from the packed rows of ``operands``; None to pass on the first operand's rows.
+        operands: The arguments of the call that have entries for each token, in a form that can give its packed rows.
         context: The grad mode and autocast of the call; None for a view, which is the same under all modes.
         scope: The checkpointed block, or the whole forward, in which the step waits.
 

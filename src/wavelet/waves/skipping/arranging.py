@@ -1,6 +1,7 @@
 """Keeps tokens packed through the operators between a linear layer and attention, by returning `Arranged` tensors.
 
-A call is translated into one on packed rows: a view by `views`, and arithmetic here. Unless it is sure to leave every
+An `Arranged` tensor has the padded tensor's shape but no values, and can compute a row for each real token on demand. A
+call is translated into one on packed rows: a view by `views`, and arithmetic here. Unless it is sure to leave every
 token's features with that token, it has no translation, and runs on unpacked tensors.
 
 For example, queries of shape (2, 4, 5, 8) are multiplied by cosines of shape (1, 1, 5, 8). With 8 real tokens, that
@@ -42,7 +43,13 @@ class _Translation(NamedTuple):
 
 
 def arrange(ledger: Ledger, scope: BlockScope, func: Any, args: Any, kwargs: Any) -> Any:
-    """Return the result of an operator on lazy tensors as `Arranged` ones; None if it needs ordinary tensors."""
+    """Return the result of an operator on lazy tensors as `Arranged` ones; None if it needs ordinary tensors.
+
+    Args:
+        ledger: The record of the current attempt, which gets a failure if an operand changes before the operator runs.
+        scope: The running checkpointed block, or else the whole forward. The operator is deferred at most until its
+            end.
+    """
     if func in VIEWS:
         return _view(ledger, scope, func, args, kwargs)
     translate = _HANDLERS.get(func)

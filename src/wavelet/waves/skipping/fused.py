@@ -26,7 +26,14 @@ from wavelet.waves.skipping.postponed import CallContext
 
 
 class FusedCall:
-    """One postponed call. Its first argument is a matrix with a row for each token."""
+    """One postponed call of a fused head.
+
+    Args:
+        ledger: The record of the current attempt. It counts the multiplications that are made and saved, and gets a
+            failure if an argument changes before the call runs.
+        call: Applies the custom autograd function.
+        args: The function's arguments. The first is a matrix with a row of features for each token.
+    """
 
     def __init__(self, ledger: Ledger, call: Callable[..., Any], args: tuple[Any, ...]) -> None:
         self._ledger = ledger
@@ -49,7 +56,10 @@ class FusedCall:
         return any(tensor.shape == features.shape[:1] and tensor.dtype == torch.int64 for tensor in tensors)
 
     def outputs(self) -> Any:
-        """Return what stands for the results; None unless a call without tokens shows that each token has its own."""
+        """Return a `PerToken` tensor in the place of each result, or None if the call cannot be postponed.
+
+        The function is tried on zero tokens. Each result must then have zero rows, which suggests one row per token.
+        """
         try:
             empty_result = self._run(torch.zeros(0, dtype=torch.long, device="cpu"))
         except Exception as error:
@@ -98,8 +108,8 @@ class FusedCall:
             has_tokens = type(arg) is Tensor and arg.shape[:1] == (self._num_tokens,)
             return arg[rows] if has_tokens else arg
 
-        self._context.verify()
-        with self._context.modes(), self._ledger.not_counting():  # the mode may see the products inside it
+        self._context.verify()  # no argument may have been written or frozen since the call was postponed
+        with self._context.modes(), self._ledger.not_counting():  # `outputs` and `result` count this work themselves
             return self._call(*map(selected, self._args))
 
 

@@ -24,7 +24,8 @@ class SkippingGain(NamedTuple):
     Args:
         batch: The batch as the user gave it.
         padding: Returns the batch's padding, for which the host may have to wait for a GPU.
-        verdict: What the checks have measured for this kind of batch.
+        verdict: What the checks have measured for this kind of batch: the cost of a forward, and the share of a real
+            token's products that is still computed.
         counts_host_time: Whether skipping must save more than its Python code takes. That is not so under a tight
             budget, which gains memory, or on a GPU, which has a cost model of its own.
         evaluates: Whether the batch has no backward, whose work skipping would save too.

@@ -40,10 +40,11 @@ def chunked_cross_entropy(scores: TokenRows, wanted: Tensor, targets: Tensor, op
     """Return the cross-entropy of some rows, or None if it is not worth chunks or they cannot express it.
 
     Args:
-        scores: The logits.
-        wanted, targets: The indexes of the packed rows that have a label, and their labels.
+        scores: The logits, with a row for each real token. They are not computed yet, and hold the deferred output
+            layer and any operators after it, which can be run on any rows.
         options: The keyword arguments of ``cross_entropy``.
         always: Whether to take this path even for a single chunk, so that fewer tokens never take more memory.
+        wanted, targets: The indexes of the packed rows that have a label, and their labels.
     """
     ledger = scores.ledger
     steps = down_to_linear(scores)

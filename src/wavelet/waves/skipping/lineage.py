@@ -55,7 +55,13 @@ _PUT_ENTRIES = _PUT_ROWS | operators_named(
 
 
 class Descent(NamedTuple):
-    """The tokens that a tensor descends from, and where it has them; None if that is not known."""
+    """The tokens that a tensor descends from, and where it has them; None if that is not known.
+
+    Args:
+        layout: Says which of the tokens are real, padding or part of a shared prefix.
+        placement: The distances between two samples and between two positions, in the row-major order of the tensor's
+            entries.
+    """
 
     layout: Layout
     placement: TokenPlacement | None

@@ -45,7 +45,12 @@ class MaskedTokens(NamedTuple):
 class MaskReader:
     """Hooks the modules that take an attention mask, so that one forward skips the padding which their masks show.
 
-    ``uses`` names the new layouts. ``skips_floats`` says whether padded sequences of floats are skipped too.
+    Args:
+        mode: The forward's function mode, which is told the padding of the embeddings that a module gets.
+        padding: The batch's known padding, which is told the padding of the token ids that a module gets.
+        mirror: Has CPU copies of the masks and ids on a GPU, so that reading them needs no wait.
+        uses: Gives each new padding a name that is the same in every batch.
+        skips_floats: Whether padded sequences of floats are skipped too.
     """
 
     def __init__(

@@ -43,7 +43,11 @@ _CPU = torch.device("cpu")
 
 
 class Mirror:
-    """The host's copies of the integer tensors in one forward."""
+    """The host's copies of the integer tensors in one forward.
+
+    Args:
+        ledger: The record of the current attempt, which gets a failure if a copy differs from the GPU's tensor.
+    """
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger

@@ -83,7 +83,15 @@ _MULTIHEAD_ATTENTION = Refusal(
 
 
 class Rewriting(TorchFunctionMode):
-    """Gives one forward the fast dropout and the fast kernels. It keeps a `Lineage`, for a subclass that skips."""
+    """Gives one forward the fast dropout and the fast kernels. The subclass `Skipping` also skips tokens.
+
+    Attributes:
+        ledger: The record of the current attempt. Its ``parts`` say which kernels may run, and it collects their use
+            and their failures.
+        kernels: This forward's instance of each of those kernels.
+        lineage: Knows the *descent* of each tensor: which tokens it was computed from, and where it has them. It stays
+            empty unless tokens are skipped.
+    """
 
     def __init__(self, ledger: Ledger) -> None:
         super().__init__()

@@ -76,7 +76,13 @@ def placement_of_rows(grid: Shape, num_features: int) -> TokenPlacement:
 def placement_after(
     func: Any, operand: Operand, grid: Shape, placement: TokenPlacement, shape: Shape, result_shape: Shape
 ) -> TokenPlacement | None:
-    """Return where the result of a call has the tokens of an operand; None unless it is sure to keep them in order."""
+    """Return where the result of a call has the tokens of an operand; None unless it is sure to keep them in order.
+
+    Args:
+        grid: The numbers of samples and of positions.
+        placement: Where the operand has the tokens.
+        shape: The shape of the operand.
+    """
     if func in _RESHAPES:
         has_same_entries = operand.number == 0 and math.prod(shape) == math.prod(result_shape)
         return placement if has_same_entries else None

@@ -24,7 +24,13 @@ from wavelet.waves.skipping.lineage import Descent
 
 
 def treats_alike(descent: Descent, operands: Iterable[tuple[Tensor, Layout | None]], result: Any) -> bool:
-    """Whether an operator's result is still one function of each prefix, given the layouts of its operands."""
+    """Whether an operator's result is still one function of each prefix, given the layouts of its operands.
+
+    Args:
+        descent: The result's tokens. Its layout says which of them repeat a prefix, and its placement says where the
+            result has the samples and the positions.
+        operands: Each tensor argument with the layout of the tokens that it was computed from, or with None.
+    """
     layout, placement = descent
     if isinstance(result, Tensor):
         has_samples_first = placement is not None and placement.sample_stride * layout.grid[0] == result.numel()

@@ -25,6 +25,11 @@ def on_real_tokens(ledger: Ledger, layer: Callable[[Tensor], Any], rows: TokenRo
     """Run a layer on the packed rows, given that its input has ``num_dims`` dimensions in the plain loop.
 
     Raises `Refused` if it does not return a row for each token.
+
+    Args:
+        ledger: The record of the current attempt, which counts the layer's multiplications.
+        layer: Applies the quantized layer to activations.
+        rows: The layer's input, as a matrix with a row for each real token.
     """
     ledger.used.add(QUANTIZED)
     with without_modes():

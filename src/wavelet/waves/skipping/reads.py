@@ -40,6 +40,11 @@ class PaddingReads:
 
     A tensor that descends from tokens and has their shape is verified even if it may have moved them, since that can
     only refuse too much. An index that only a GPU has is not looked at, since the host would have to wait for it.
+
+    Args:
+        ledger: The record of the current attempt. A failure there makes the engine repeat the batch.
+        mirror: Has CPU copies of the integer tensors on a GPU, so that reading an index needs no wait.
+        lineage: Knows which tokens each tensor was computed from, and which of them are skipped.
     """
 
     def __init__(self, ledger: Ledger, mirror: Mirror, lineage: Lineage) -> None:

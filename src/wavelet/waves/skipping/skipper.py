@@ -93,7 +93,11 @@ class _Forward(NamedTuple):
 
 
 class Skipper(Checker):
-    """Runs the checks for skipping."""
+    """Runs the checks for skipping.
+
+    The outcome is written to ``request.path.verdict``, the record that is kept for this kind of batch. The base class
+    holds the model and the loss, and makes the ``probe``, which runs forwards without side effects.
+    """
 
     def is_due(self, request: SkipRequest) -> bool:
         """Whether the batch needs a check."""

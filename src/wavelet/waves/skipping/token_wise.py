@@ -40,7 +40,12 @@ _RESHAPES = operators_named("view", "reshape", "flatten")
 
 
 class TokenWise(Rewriting):
-    """Keeps deferred tensors packed. The subclass `Skipping` creates and consumes such tensors."""
+    """Keeps deferred tensors packed. The subclass `Skipping` creates and consumes such tensors.
+
+    The base class is the ``TorchFunctionMode`` that passes each operator to its entry in ``_handlers``. A `Deferred`
+    tensor has the padded shape but no values. Its ``source`` holds `TokenRows`, a matrix with a row for each real
+    token, which either exists (`ComputedRows`) or is computed on demand (`PendingRows`).
+    """
 
     def __init__(self, ledger: Ledger) -> None:
         super().__init__(ledger)

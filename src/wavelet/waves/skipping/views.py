@@ -70,7 +70,7 @@ _Translation = tuple[int, Any, tuple[Any, ...]]
 
 
 def translate_view(func: Any, form: TokenForm, options: Sequence[Any], named: dict[str, Any]) -> View | None:
-    """Translate ``func(tensor, *options, **named)``, where ``func`` is one of `VIEWS`."""
+    """Translate ``func(tensor, *options, **named)`` for a tensor of this ``form``. ``func`` is one of `VIEWS`."""
     if func is Tensor.__getitem__:
         (index,) = options
         options = [_Slice(item.start, item.stop, item.step) if type(item) is slice else item for item in _items(index)]

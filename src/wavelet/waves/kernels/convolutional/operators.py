@@ -67,7 +67,12 @@ _ADDITIONS = torch.add, Tensor.add, Tensor.add_, Tensor.__add__, Tensor.__iadd__
 
 
 class ImageOperators:
-    """Handles the operators of one forward. Each handler returns None to leave its call to torch."""
+    """Handles the operators of one forward. Each handler returns None to leave its call to torch.
+
+    Args:
+        ledger: The record of the current attempt. It says whether there is a memory budget or an audit, and is told
+            when the kernels run, leave a call to torch or fail.
+    """
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger

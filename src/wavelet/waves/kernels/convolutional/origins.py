@@ -18,7 +18,12 @@ _Stamp = list[tuple[int, bool, bool]]
 
 
 class _Known(NamedTuple):
-    """An origin, and the state of its tensors. The reference removes the entry once the images are freed."""
+    """The entry for one tensor of images.
+
+    Args:
+        reference: A weak reference to the images, whose callback removes this entry once they are freed.
+        stamp: The version counter and the autograd flags of the images and of each operand, which show a later change.
+    """
 
     reference: weakref.ref[Tensor]
     origin: Normalized
@@ -26,9 +31,12 @@ class _Known(NamedTuple):
 
 
 class Origins:
-    """Maps each such tensor to its origin, the `Normalized` that says how it was computed, while the tensor lives.
+    """Remembers for each result of a normalization how it was computed, for as long as that result lives.
 
-    Under saved-tensor hooks it tracks nothing, since a checkpointed block must do the same when it is recomputed.
+    Such a result is called ``images``. Its ``origin`` holds the normalization's input and parameters, and any residual
+    and activation that followed. A later operator can recompute the images from the origin instead of saving them.
+
+    Nothing is tracked under saved-tensor hooks, since a checkpointed block must do the same when it is recomputed.
     """
 
     def __init__(self) -> None:

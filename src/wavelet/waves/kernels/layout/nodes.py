@@ -1,7 +1,8 @@
 """Keeps channels-last gradients inside the part of the autograd graph that safe operators have made.
 
-A node of that part is *private*, and passes gradients on in any layout. Where a gradient goes to any other node, or
-where a hook of the user's can see it, it gets the usual strides first.
+A *safe* operator is one that gives the same values in any memory layout. A node that such an operator has made for
+Wavelet's channels-last activations is *private*, and passes gradients on in any layout. Where a gradient goes to any
+other node, or where a hook of the user's can see it, it gets the usual strides first.
 """
 
 from __future__ import annotations

@@ -41,6 +41,11 @@ class PrivateTensors:
     Each has the usual strides in the plain loop, or is a part of a tensor that has. There is no other view or alias,
     since making one restores the tensor first. So the memory can be replaced, and all later aliasing is the plain
     loop's.
+
+    Args:
+        nodes: The autograd nodes that have computed private tensors. They are told when their results are restored.
+        writes: Watches for writes through ``.data`` or NumPy. A backward that has saved the old memory of a restored
+            tensor would miss such a write.
     """
 
     def __init__(self, nodes: PrivateNodes, writes: UncountedWrites) -> None:
