@@ -22,6 +22,13 @@ def partial_sync(
 ) -> successor.PartialSyncPlan:
     """Divide layers among the iterations of a period. Deprecated: use `wavelet.exchange.partial_sync`.
 
+    Args:
+        backward_seconds: The duration of each layer's backward, beginning with the model's last layer.
+        communication_seconds: The time to send each layer, in the same order.
+        period: The number of iterations within which each layer is sent at least once.
+        fill: Whether to use idle link time to send layers more than once per period.
+        after_seconds: The duration of the computation after each backward, which also hides communication.
+
     Raises:
         ValueError: the lists are empty or differ in length, or a time or the period is invalid.
     """

@@ -115,7 +115,8 @@ def plan_sharding(
 
     Args:
         model: The model before sharding.
-        profile: A profile of the model with one rank's batch.
+        profile: The result of `wavelet.profile` for one rank's batch. It gives the memory of the weights, the optimizer
+            and the activations, and says which modules the forward calls.
         ranks: The world size, at least 2.
         budget: The memory per rank, such as ``"2GiB"``.
         link: The network link between ranks.

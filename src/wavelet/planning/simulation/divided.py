@@ -2,6 +2,9 @@
 
 Pal et al. ask when pipelining beats data parallelism, in "Optimizing Multi-GPU Parallelization Strategies for Deep
 Learning Training", 2019.
+
+``layers`` gives each layer's forward seconds, backward seconds and gradient bytes for one rank's batch. ``cluster``
+gives the number of ranks and the cost of communication, and ``cluster.inter`` is the link between hosts.
 """
 
 from __future__ import annotations

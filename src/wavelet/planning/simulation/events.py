@@ -4,6 +4,9 @@ Ranks interact only in exchanges, which happen one after the other. So nothing t
 for an exchange depends on that exchange, and the simulation goes from exchange to exchange: every rank moves, in steps
 of its own events, until it is ready; then the exchange starts when the last rank is ready and the links are free. Ranks
 that are as fast as each other in every iteration behave alike, and are simulated once.
+
+Each task runs on a *lane*, a resource that does one task at a time: the data loader, the network, or one of a rank's
+threads of computation. A task has a duration in ``seconds``, and starts once the tasks in its ``after`` have ended.
 """
 
 from __future__ import annotations

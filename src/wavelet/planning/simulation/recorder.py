@@ -1,4 +1,8 @@
-"""Measures a `Workload` by timing the engine's steps, and replays one step to divide that time among the layers."""
+"""Measures a `Workload` by timing the engine's steps, and replays one step to divide that time among the layers.
+
+A workload is the cluster simulator's description of a typical batch: the times and the gradient size of each layer, the
+engine's schedule, and how many rows of each embedding are used.
+"""
 
 from __future__ import annotations
 

@@ -7,6 +7,10 @@ up to K batches compute beside each other; on the fast path, one computes while 
 *Exact waves*: as the default, but the second half of the all-reduce travels during the next forward.
 *Local SGD*: each rank alone, the mean of the weights every H iterations.
 *DreamDDP* (Tang et al., 2026): each iteration some of the layers' weights, beside the backward.
+
+The graph is a ``dag``, whose methods add tasks and return their indexes, on which later tasks can depend. A *lane* runs
+one task at a time. A ``workload`` is a measured batch: its layers' times and gradient sizes, its schedule, and each
+microbatch's share of the time. ``bucket.left`` is the number of layers that the backward must finish to fill a bucket.
 """
 
 from __future__ import annotations
