@@ -1,4 +1,8 @@
-"""Converts the saved objects to named tensors and back, and separates shared state from per-rank state."""
+"""Converts the saved objects to named tensors and back, and separates shared state from per-rank state.
+
+An *outline* is the nested structure of a saved state, with a name in the place of each tensor. In an engine's state,
+``"kept"`` holds what the update rule carries from one batch to the next, such as accumulated gradients.
+"""
 
 from __future__ import annotations
 
