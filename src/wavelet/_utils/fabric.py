@@ -19,6 +19,8 @@ _PLAIN_BACKWARDS = ("Precision", "MixedPrecision", "FSDPPrecision")
 def check_fabric(model: nn.Module, *, on_replicas: bool) -> None:
     """Refuse a model for which the engine's backward cannot stand in for ``fabric.backward``.
 
+    ``on_replicas`` says that Wavelet will run copies of the model, as asynchronous rules and `wavelet.profile` do.
+
     Raises:
         ValueError: Fabric's strategy or precision is not supported.
     """

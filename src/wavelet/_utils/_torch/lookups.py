@@ -1,7 +1,8 @@
-"""Completes a withheld parameter when code fetches it from its module.
+"""Applies a parameter's pending update when code fetches the parameter from its module.
 
-A C++ extension, TorchScript, ``torch.func`` and ``torch.tensor`` read a tensor without asking its class, so the guard
-of a withheld parameter cannot see them. But nearly all code gets weights from ``module.weight`` or ``parameters()``.
+Under exact waves, a step returns before all parameters are updated. Such a parameter temporarily has a tensor subclass
+that applies the update at the first use. A C++ extension, TorchScript, ``torch.func`` and ``torch.tensor`` bypass that
+subclass. But nearly all code gets weights from ``module.weight`` or ``parameters()``.
 """
 
 from __future__ import annotations

@@ -24,10 +24,11 @@ _WRAPPERS = (__name__, "torch.random", "torch.cuda.random", "torch._compile", "t
 
 
 def noticing_replays(notice: Callable[[], object]) -> AbstractContextManager[None]:
-    """Call ``notice`` whenever code on this thread goes through torch's functions for the random state.
+    """Call ``notice`` whenever the user's code on this thread reads, sets or seeds torch's random state.
 
-    Torch and Wavelet themselves do not count. Neither does the forward of a custom autograd function, which is never
-    rewritten and replays only itself, as the activation checkpointing of other libraries does.
+    Calls from torch and from Wavelet are ignored. So are calls in the forward of a custom autograd function, such as
+    another library's activation checkpointing. Such a function saves the state only to repeat its own operators, and
+    Wavelet never replaces those operators, so both passes draw the same masks.
     """
     return _PATCH.reporting_to(notice)
 

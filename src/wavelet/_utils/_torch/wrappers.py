@@ -1,4 +1,7 @@
-"""Private parts of DDP and FSDP2, which let microbatches run on one rank without any communication."""
+"""Private parts of DDP and FSDP2, which let microbatches run on one rank without any communication.
+
+``wrapper`` is always a ``DistributedDataParallel`` module.
+"""
 
 from __future__ import annotations
 

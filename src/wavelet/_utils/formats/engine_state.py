@@ -1,4 +1,4 @@
-"""The versions of an engine's state.
+"""Upgrades the ``state_dict`` of an engine that an earlier release has saved.
 
 Version 3 gave whole batches to the waves, and version 4 divides them. Version 5 adds the optional key "in_place".
 Version 6 adds the terms of the loss to each verdict of the gradient check; a verdict without them is checked again.
@@ -8,6 +8,9 @@ keys are "overlap" in "in_place"; "early", "kept_in" and "casts_weights" in skip
 those of the gradient check. A cost may end with ``is_convolutional``, and a side with ``length_field``. An asynchronous
 rule has its findings in "in_place" too, where 0.5.0 had at most "verdicts". Skipping's verdicts from 0.6.0 and before
 lack "forward", "products_per_token", "ignores_padding", "declined" and "inconclusive".
+
+A *verdict* is the stored result of a check for one kind of batch, and a *refusal* is the reason why an optimization is
+off. The key "in_place" holds these findings, and "kept" holds the update rule's state, such as accumulated gradients.
 """
 
 from __future__ import annotations
