@@ -35,6 +35,8 @@ _STREAMS = ("auto", "separate", "shared")
 def make_device(device: torch.device, num_waves: int, streams: str = "auto", *, bounded: bool = False) -> Device:
     """Return the `Device` that ``num_waves`` waves share. Set ``bounded`` if there is a memory budget.
 
+    On a GPU, ``streams="separate"`` gives each wave a CUDA stream, while ``"shared"`` and ``"auto"`` use the caller's.
+
     Raises:
         ValueError: ``streams`` is unknown or cannot keep to a budget, or the device is neither CPU nor CUDA.
     """

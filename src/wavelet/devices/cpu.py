@@ -1,4 +1,8 @@
-"""Implements `Device` for the CPU, where the intra-op threads are divided among the waves."""
+"""Implements `Device` for the CPU, where the intra-op threads are divided among the waves.
+
+The caller's thread runs all forwards, and each wave's own thread runs that wave's backwards. ``wave`` is a wave's
+index. The empty methods order work between streams on a GPU, which synchronous CPU kernels do not need.
+"""
 
 from __future__ import annotations
 

@@ -66,6 +66,9 @@ class _Arriving(HostValue):
 class Cuda(Device):
     """One GPU shared by ``num_waves`` waves.
 
+    ``wave`` is a wave's index. A *turn* is a wave's gradient exchange and optimizer step. Turns run one at a time in
+    the order of the batches, and ``after_turns`` makes a wave's stream wait for the latest turn.
+
     Args:
         device: The GPU.
         num_waves: The number of waves.
@@ -164,10 +167,12 @@ class Cuda(Device):
         self._last_turn = self._event(wave)
 
     def retire(self, tensors: list[Tensor], *, turns: int = 1) -> None:
+        """Keep tensors that this turn reads alive for ``turns`` more turns, so that no other stream reuses them."""
         if self._separate:
             self._retired.append((turns, tensors))
 
     def keep(self, wave: int, batch: object) -> None:
+        """Hold ``batch`` until the GPU has run everything that ``wave`` has launched so far."""
         kept = self._kept[wave]
         kept.append((self._event(wave), batch if self._separate else None))  # one stream reuses memory in order
         while kept and (len(kept) > 2 or kept[0][0].query()):

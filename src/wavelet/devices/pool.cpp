@@ -19,8 +19,8 @@ static_assert(wavelet::kAlignment == c10::gAlignment, "torch's kernels rely on i
 
 namespace {
 
-// Stands at the end of a block from malloc. Blocks that torch took before the pool was there come back to it too
-// (oneDNN frees through the allocator of the day): both are malloc's, but only ours are counted.
+// A trailer that marks a block which the pool has taken from malloc and counted. The pool also frees uncounted blocks
+// from before its installation, because oneDNN frees through whichever allocator is current.
 struct Note {
   std::size_t bytes;
   std::uintptr_t check;
@@ -30,7 +30,8 @@ struct Note {
   }
 };
 
-// Four times the memory, as holes in the addresses cost nothing; less where the process's addresses are limited.
+// Returns the bytes of address space to reserve: four times the physical memory, since unused addresses cost nothing,
+// but at most half of the process's limit.
 std::size_t span() {
   std::size_t bytes = 4 * static_cast<std::size_t>(sysconf(_SC_PHYS_PAGES)) * sysconf(_SC_PAGESIZE);
   rlimit limit;
@@ -101,7 +102,7 @@ class Pool final : public c10::Allocator {
     pool.allocated.fetch_sub(bytes, std::memory_order_relaxed);
   }
 
-  // The bytes that were counted for the block.
+  // Frees a block from malloc, and returns the bytes that were counted for the block.
   static std::size_t give_to_malloc(void* block) {
     Note note{0, 0};
     if (malloc_usable_size(block) >= sizeof(Note)) std::memcpy(&note, place_of_note(block), sizeof note);

@@ -5,9 +5,9 @@
 // pages are never touched. What one thread frees is at once there for the others.
 //
 // Resident memory: best fit in one heap keeps holes few, so a free keeps its pages, which the next step writes again.
-// Pages are given back where the heap stands at its recent peak and more than an eighth of that is still free and
-// resident: what the peak does not need, the step does not need. 64 MiB a second at most, so that a wrong guess (a step
-// longer than the memory of peaks) costs little.
+// Free pages return to the system when the bytes in use are at least three quarters of their recent peak, and the
+// resident bytes exceed that peak by more than a sixteenth. At most 64 MiB return per second, which limits the cost
+// if a step lasts longer than peaks are remembered.
 
 #pragma once
 
@@ -50,7 +50,7 @@ struct Block {
   std::size_t dirty = 0;      // of a free block: no page from this offset on is resident
   Block* before = nullptr;
   Block* after = nullptr;
-  FreeBlocks::node_type place;  // of a block in use: its place among the free, so that to free needs no memory
+  FreeBlocks::node_type place;  // a used block keeps its node of the free set, so that freeing allocates nothing
 };
 
 inline bool BySizeThenAddress::operator()(const Block* one, const Block* other) const {
@@ -62,7 +62,7 @@ inline bool BySizeThenAddress::operator()(const Block* one, std::size_t size) co
 // Lives as long as the process: blocks may be freed after every destructor has run.
 class Arena {
  public:
-  // An arena without a span, where the system refuses it, has no memory to give.
+  // Reserves `span` bytes of address space. If the system refuses, the arena converts to false and has no memory.
   explicit Arena(std::size_t span) {
     span = span / kGrowth * kGrowth;
     void* base = mmap(nullptr, span, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
@@ -139,7 +139,7 @@ class Arena {
     return usable_ - base_;
   }
 
-  // For a fork: the child must not inherit a mutex that a thread holds which it has not.
+  // These surround a fork, so that the child does not inherit the mutex while another thread holds it.
   void lock() { mutex_.lock(); }
   void unlock() { mutex_.unlock(); }
 
@@ -203,7 +203,7 @@ class Arena {
     return block;
   }
 
-  // `one` becomes both; neither is among the free.
+  // Extends `one` by the following block `other`. Neither block may be in `free_`.
   void merge(Block* one, Block* other) noexcept {
     const std::size_t both = other->dirty > 0 ? one->size + other->dirty : one->dirty;
     dirty_ += both - one->dirty - other->dirty;
@@ -284,7 +284,7 @@ class Arena {
     return true;
   }
 
-  // What is free and not resident at the top is no block, so that blocks lower down are preferred.
+  // Cuts the non-resident end off the last block if that block is free, so that lower blocks are preferred.
   void lower_top() noexcept {
     Block* block = last_;
     if (block == nullptr || block->requested != 0 || block->dirty == block->size) return;

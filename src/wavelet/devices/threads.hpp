@@ -45,6 +45,7 @@ inline void yield_to_other_threads() { sched_yield(); }
 
 #endif
 
+// The number of threads that a kernel may use, and the function of torch's OpenMP runtime that starts them.
 struct Team {
   int64_t num_threads;
   RunOnThreads run_on_threads;

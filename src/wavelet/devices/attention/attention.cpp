@@ -1,6 +1,6 @@
 // Attention in which each query reads one range of keys, forward and backward.
 //
-// 1. A task is one part of the keys of one head of one sample. A part is so small that it stays in the second cache.
+// 1. A task is one part of the keys of one head of one sample. A part is so small that it stays in the L2 cache.
 //    Tasks add to a query's result in the order of their keys, so that does not depend on the number of threads.
 // 2. A task takes its queries in blocks, and scores a block only against the keys that some query in it reads.
 // 3. A block's matrices have a row for each key or feature, and a column for each query. So each lane of a vector is
@@ -54,7 +54,9 @@ struct Call {
   View<float> bias_gradient;                 // optional, and filled with zeros by the caller
   int64_t num_samples, num_heads, heads_per_group, num_queries, num_keys, key_size, value_size;
   int64_t keys_per_part;
-  int32_t* turns;  // only with several parts; zeros, for each query of each head of each sample
+  // Counters that make the parts write their results in order, or null with a single part. The caller passes a zero
+  // for each query of each head of each sample.
+  int32_t* turns;
   float scale;
   float gain;           // the factor of the weights that dropout keeps
   uint32_t drop_below;  // a weight is dropped if its random number is below this
@@ -126,7 +128,7 @@ inline Bits random_numbers(Bits query_tags, uint32_t key_tag) {
 // A tile of the result has 6 rows of 2 vectors. With its operands, that fills the 16 registers of AVX2.
 constexpr int kTileRows = 6;
 constexpr int kTileColumns = 2 * kLanes;
-// Long sums are taken in runs of so many terms, which keeps the operands in the first cache and the rounding small.
+// Long sums are taken in runs of so many terms, which keeps the operands in the L1 cache and the rounding small.
 constexpr int64_t kRun = 64;
 
 // The left factor is read one number at a time, so it may have any strides.
@@ -553,7 +555,7 @@ class Task {
     Floats largest = {}, total = {}, mean_gradient = {};
   };
 
-  // Returns those from what the forward has left. The mean gradient of the weights is the output times its gradient.
+  // Returns the Sums from the forward's results. The mean gradient of the weights is the output times its gradient.
   Sums sums_of_all_parts(const Block& block, int column) const {
     Sums sums;
     for (int lane = 0; lane < kLanes; lane++) {

@@ -23,7 +23,16 @@ _DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 
 
 class Settings(NamedTuple):
-    """The implementation to run, and the parts of a `Problem` that get no gradient."""
+    """The arguments of an attention call that get no gradient.
+
+    Args:
+        implementation: The C++ kernel, or the same algorithm in plain torch.
+        ranges: The contiguous range of keys that each query reads. If the ranges are exact, no mask is needed.
+        scale: The factor on the scores before the softmax.
+        dropout: The rate and the seed of the dropout on the attention weights.
+        rows: The row of each token if the tensors are *packed*, which means that they hold only the computed tokens of
+            all samples. None for padded tensors.
+    """
 
     implementation: NativeAttention | PortableAttention
     ranges: Ranges

@@ -1,4 +1,9 @@
-"""Building, loading and calling ``attention.cpp``."""
+"""Building, loading and calling ``attention.cpp``.
+
+A ``problem`` holds the float32 inputs of one attention call: the query, key, value and mask, the range of keys that
+each query reads, the scale and the dropout. If the tensors are packed without padding, its ``rows`` locate each token.
+``kept`` are the extra tensors that the forward has returned for the backward.
+"""
 
 from __future__ import annotations
 

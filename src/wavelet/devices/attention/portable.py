@@ -2,6 +2,9 @@
 
 It takes each sample's queries in blocks, with all heads at once, and scores a block only against the keys that some
 query in it reads. Its backward consists of differentiable operators.
+
+A ``problem`` holds the inputs of one attention call. ``problem.ranges.bounds`` gives the start and the end of the keys
+that each query reads. If the tensors are packed without padding, ``problem.rows`` gives each token's row, or -1.
 """
 
 from __future__ import annotations

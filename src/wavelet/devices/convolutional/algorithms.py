@@ -46,7 +46,12 @@ _NUM_SAMPLED_FILTERS = 8
 
 
 class DirectSum:
-    """Torch's own convolution, and the base class of the other algorithms. No method records an autograd graph."""
+    """Torch's own convolution, and the base class of the other algorithms. No method records an autograd graph.
+
+    Args:
+        kernels: Wavelet's compiled libraries, which the subclasses call.
+        window: The kernel size, the stride and the padding, each of which is the same for the height and the width.
+    """
 
     def __init__(self, kernels: ImageKernels, window: SquareWindow, groups: int = 1) -> None:
         self._kernels = kernels
@@ -80,7 +85,8 @@ class DirectSum:
     ) -> ConvolutionGradients | None:
         """Like `gradients`, but ``images`` is the input of the BatchNorm that precedes the convolution.
 
-        Return None if this algorithm needs the BatchNorm's output to be computed first.
+        ``origin`` holds the BatchNorm's statistics and the ReLU's bounds, from which the kernel recomputes the
+        convolution's input. Return None if this algorithm needs the BatchNorm's output to be computed first.
         """
         return None
 

@@ -7,6 +7,10 @@
 // 3. Each thread sums the weight's gradient by itself, so the result does not depend on timing. Windows overlap, so a
 //    thread folds the gradients of whole images.
 //
+// `call` has the channels-last tensors and their sizes. `size` is the side of a filter, and a tap is one position in a
+// filter. In a backward, `output` is the output's gradient, and `of_input` and `of_weight` receive the gradients. With
+// `statistics`, the convolution's input is recomputed by applying a BatchNorm and a ReLU to `input`.
+//
 // convolution.py is the only caller. Nothing is allocated here.
 
 #include <algorithm>
@@ -18,7 +22,7 @@
 
 namespace {
 
-// A shorter block loads and stores the weight's gradient more often, and a longer one leaves the second cache.
+// A shorter block loads and stores the weight's gradient more often, and a longer one leaves the L2 cache.
 constexpr int64_t kBlockRows = 96;
 
 // A matrix with any strides.

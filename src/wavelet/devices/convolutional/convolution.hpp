@@ -13,9 +13,9 @@ struct Call {
   Operation operation;
   const float* input;           // images x height x width x channels
   const float *weight, *bias;   // out_channels x the channels of a group x size x size; the bias may be null
-  float* output;                // or its gradient
-  float *of_input, *of_weight;  // each may be null
-  const float* statistics;      // if the input is that of a BatchNorm before the convolution, as an Origin has them
+  float* output;                // for kDifferentiate, the gradient of the output
+  float *of_input, *of_weight;  // the gradients to compute; each may be null
+  const float* statistics;      // null, or the statistics of a BatchNorm that must first be applied to `input`
   int64_t images, height, width, channels, out_height, out_width, size, stride, padding, out_channels;
-  double lowest, highest;
+  double lowest, highest;  // the bounds of the ReLU after that BatchNorm
 };

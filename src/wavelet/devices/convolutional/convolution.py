@@ -26,7 +26,10 @@ _TRIAL_CHANNELS = 19
 
 
 class NativeConvolution(ImageLibrary):
-    """Computes a convolution and its gradients."""
+    """Computes a convolution and its gradients.
+
+    ``window`` holds the kernel size, the stride and the padding, and ``gradient`` is the gradient of the output.
+    """
 
     trial_filters: ClassVar[tuple[int, int]]
     """The number of filters in the self-test, and the channels of each filter."""
@@ -56,7 +59,8 @@ class NativeConvolution(ImageLibrary):
     ) -> tuple[Tensor | None, Tensor | None]:
         """Return the gradients of the images and of the weight, with None where ``needs`` is false.
 
-        With an ``origin``, the images are the input of a BatchNorm before the convolution.
+        With an ``origin``, the images are the input of a BatchNorm before the convolution. The kernel then recomputes
+        the convolution's input from the statistics and the ReLU bounds in ``origin``.
         """
         needs_images, needs_weight = needs
         grad_input = empty_images(*images.shape) if needs_images else None

@@ -5,6 +5,10 @@
 // 3. Both gradients go through the rows together, and so read the output's gradient from memory once.
 // 4. If the channels fill no whole number of vectors, the last vector overlaps the one before it.
 //
+// `call` has the channels-last tensors and their sizes. `size` is the side of a filter, and a tap is one position in a
+// filter. In a backward, `output` is the output's gradient, and `of_input` and `of_weight` receive the gradients. With
+// `statistics`, the convolution's input is recomputed by applying a BatchNorm and a ReLU to `input`.
+//
 // convolution.py is the only caller. Nothing is allocated here.
 
 #include <algorithm>

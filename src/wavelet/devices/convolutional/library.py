@@ -40,6 +40,10 @@ class ImageLibrary(ABC):
 
     The methods take float32 CPU tensors in any layout, and assume that their shapes match and are not empty.
 
+    Attributes:
+        name: The name of the C++ file without its suffix. The library exports the function ``wavelet_<name>``.
+        structure: The ctypes mirror of that function's argument, from `call_structure`.
+
     Raises:
         BuildFailed: The library cannot be built or loaded on this machine.
     """

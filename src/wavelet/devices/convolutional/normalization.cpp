@@ -28,12 +28,12 @@ struct Call {
   const float *weight, *bias;                    // each may be null
   const float *fixed_mean, *fixed_variance;      // only for kMeasure, if the statistics are fixed
   float* statistics;                             // segments x kNumStatistics x channels
-  uint32_t* passed;                              // for each channel of kRowsPerWord rows; null without a ReLU
+  uint32_t* passed;                              // the ReLU's mask, with kRowsPerWord rows in a word; or null
   const float* gradient;                         // of the output
   float* output;                                 // for kDifferentiate the input's gradient, or null
   float *of_residual, *of_weight, *of_bias;      // gradients; each may be null
   int64_t segments, rows, channels, group_size, has_fixed_statistics, has_silu;
-  double epsilon, lowest, highest;
+  double epsilon, lowest, highest;  // the ReLU clamps to [lowest, highest]
 };
 
 namespace {

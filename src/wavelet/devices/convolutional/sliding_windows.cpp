@@ -22,7 +22,7 @@ struct Call {
   const float* input;   // images x height x width x channels
   float* output;        // or its gradient
   uint8_t* winners;     // the tap of each maximum, with the channels rounded up to kCacheLine
-  float* of_input;
+  float* of_input;      // the gradient of the input; null in a forward
   int64_t images, height, width, channels, out_height, out_width, size, stride, padding;
 };
 
@@ -137,7 +137,7 @@ void unfold(const Call& call, Range rows) {
   });
 }
 
-// The backward of that.
+// The backward of `unfold`, for one image.
 void fold(const Call& call, int64_t image) {
   const int64_t image_size = call.height * call.width * call.channels;
   std::fill_n(call.of_input + image * image_size, image_size, 0.f);

@@ -13,7 +13,7 @@ struct Origin {
   float lowest, highest;
 };
 
-// A NaN stays.
+// Applies the BatchNorm and the ReLU to channels-last pixels. A NaN stays a NaN.
 inline void normalize_pixels(Origin origin, const float* input, float* output, int64_t num_pixels, int64_t channels) {
   const Floats lowest = Floats{} + origin.lowest, highest = Floats{} + origin.highest;
   for (int64_t offset = 0; offset < num_pixels * channels; offset += channels) {

@@ -39,9 +39,9 @@ namespace {
 
 constexpr int kTileSide = 4, kPointsSide = 6, kFilterSide = 3;
 constexpr int kPoints = kPointsSide * kPointsSide, kTaps = kFilterSide * kFilterSide;
-// The input channels of one product. A run of one panel of the weight takes a quarter of the first cache.
+// The input channels of one product. A run of one panel of the weight takes a quarter of the L1 cache.
 constexpr int64_t kRun = 64;
-// The most tiles in a block. More leave the second cache, and fewer read or transform the weight more often.
+// The most tiles in a block. More leave the L2 cache, and fewer read or transform the weight more often.
 constexpr int64_t kOwnBlock = 24, kOwnBlockOfGradient = 48, kSharedBlock = 128;
 // How many times as large as a window's largest value that of its tile may be. The error is about 1e-6 of the latter.
 constexpr float kMaxContrast = 256;
@@ -140,7 +140,7 @@ class Tiling {
   const int64_t height_, width_, per_row_, per_image_;
 };
 
-// `probe` is a sum of results times zero.
+// `probe` is a sum of results times zero, so it is NaN if any result was not finite, and otherwise zero.
 void report_unless_finite(Call& call, Floats probe) {
   for (int lane = 0; lane < kLanes; lane++) {
     if (probe[lane] != 0) call.needs_direct_sum = true;

@@ -1,7 +1,7 @@
 // The product of a few hundred tokens with a weight that comes from main memory.
 //
 // 1. The sum over the inner dimension is taken in runs, and the weight's columns in panels. One run of one panel is
-//    copied into the workspace, where it stays in the second cache while all tokens pass by it.
+//    copied into the workspace, where it stays in the L2 cache while all tokens pass by it.
 // 2. Meanwhile the next panel is prefetched, so that the arithmetic hides the time of reading the weight.
 // 3. A weight's gradient has a transposed left factor. That is copied too, one block of its rows at a time.
 // 4. Each element of the result adds its terms in one fixed order. So it depends neither on the number of threads nor
@@ -24,12 +24,12 @@ struct Call {
   float* result;        // rows x columns
   float* workspace;     // wavelet_product_workspace() floats for each thread
   int64_t rows, columns, depth, is_left_transposed, is_right_transposed;
-  Team team;
+  Team team;  // the number of threads, and the OpenMP function that starts them
 };
 
 namespace {
 
-// It may lie at any address of a float.
+// A vector of four floats that needs only the alignment of a single float.
 typedef float Four __attribute__((vector_size(16), aligned(4), may_alias));
 
 // A tile of the result has 6 rows of 4 vectors. With its operands, that nearly fills the 32 registers of AVX-512.
@@ -38,7 +38,7 @@ constexpr int kTileVectors = 4;
 constexpr int64_t kPanelColumns = kTileVectors * kLanes;
 // Shorter runs load and store the result more often, and longer ones round more coarsely.
 constexpr int64_t kMaxRun = 384;
-// A block and a panel take two thirds of the second cache. Smaller blocks copy each panel more often.
+// A block and a panel take two thirds of the L2 cache. Smaller blocks copy each panel more often.
 constexpr int64_t kBlockRows = 384;
 
 constexpr int64_t workspace_size(bool is_left_transposed) {
@@ -81,7 +81,7 @@ inline void transpose_four_by_four(const float* source, int64_t stride, float* t
 template <int64_t kTargetStride>
 void copy_transposed(Panel panel, float* target) {
   const int64_t rows_in_fours = panel.num_rows / 4 * 4, columns_in_fours = panel.width / 4 * 4;
-  // In strips of one line's width, so that each line that is read or written is used up at once.
+  // Transpose in strips that are one cache line wide, so that each cache line is used completely while it is loaded.
   for (int64_t strip = 0; strip < columns_in_fours; strip += kCacheLine) {
     for (int64_t row = 0; row < rows_in_fours; row += 4) {
       for (int64_t column = strip; column < std::min(strip + kCacheLine, columns_in_fours); column += 4) {
@@ -111,7 +111,7 @@ Panel block_at(const Call& call, int64_t first_row, int64_t num_rows, int64_t fi
   return {workspace, num_rows, num_terms, kMaxRun};
 }
 
-// Walks through a panel line by line.
+// Prefetches a panel into the L2 cache, one cache line per call.
 class Prefetcher {
  public:
   explicit Prefetcher(Panel panel) : panel_(panel) {}
@@ -168,7 +168,8 @@ inline void multiply_tile(const Call& call, Tile tile, const float* panel, Prefe
 
   UNROLLED for (int row = 0; row < kTileRows; row++) {
     if (row >= num_rows) break;
-    // The last panel may be narrower than a tile, whose row then takes a detour.
+    // The last panel may be narrower than a tile. Whole vectors would then overrun the result's row, so the row goes
+    // through the temporary buffer `detour`.
     const bool is_narrow = num_columns < kPanelColumns;
     float detour[kPanelColumns];
     const float* addend = addend_of(call, tile, result[row]);
