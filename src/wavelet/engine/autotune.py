@@ -141,7 +141,11 @@ def profile_with(
     count: int,
     before: dict[int, Profile],
 ) -> Profile:
-    """Profile a runtime with ``count`` waves, using the same blocks as the earlier profiles in ``before``."""
+    """Profile a runtime with ``count`` waves, using the same blocks as the earlier profiles in ``before``.
+
+    ``make(model, optimizer, count)`` builds that runtime with a memory budget, so that it measures its first batches.
+    It gets copies of the model and the optimizer.
+    """
     with make(*copies(model, optimizer, replicate), count) as engine:
         profiler = engine.memory.profiler
         for known in before.values():

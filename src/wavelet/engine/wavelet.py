@@ -49,6 +49,10 @@ class Wavelet:
         engine.step(batch)  # or engine.backward(batch), followed by your own clipping and optimizer.step()
     ```
 
+    The fast kernels are on by default, except where batches are never split and skipping is off. ``microbatches=1`` and
+    ``divide=False`` rule out splitting, and so does ``waves=1`` without ``microbatches`` or a budget. These options
+    also turn skipping off, unless you pass ``skip=True``.
+
     Args:
         model: Any module. Waves need it on the CPU or on one CUDA device; elsewhere batches run serially.
         optimizer: An optimizer, or a list of them that each step once per update. It may be None with `backward`.
@@ -66,31 +70,33 @@ class Wavelet:
             rule, 1 also gives the paper's schedule, in which each forward overlaps another wave's backward.
         trim: Whether to remove each microbatch's padding, if a check shows that the gradient stays the same.
         skip: Whether linear layers compute only the tokens that the loss needs. They do by default, unless ``waves=1``,
-            ``microbatches=1`` or ``trim=False``.
+            ``microbatches=1``, ``divide=False`` or ``trim=False``.
         fast_dropout: Whether dropout on a CPU draws its masks from a faster generator, which is seeded from torch's
-            generator. It is on by default, unless the options ask for whole batches without skipping.
+            generator. It is on by default, unless both splitting and skipping are off, as with ``microbatches=1``.
         chunk_loss: Whether skipping computes a large output layer and its cross-entropy in chunks of tokens.
-        channels_last: Whether convolutions on a CPU get channels-last activations. It is on by default, unless the
-            options ask for whole batches without skipping.
+        channels_last: Whether convolutions on a CPU get channels-last activations. It is on by default, unless both
+            splitting and skipping are off, as with ``microbatches=1``.
         fast_attention: Whether attention on a CPU leaves out masked keys and skipped queries, and saves no scores for
-            its backward. It is on by default, unless the options ask for whole batches without skipping.
+            its backward. It is on by default, unless both splitting and skipping are off, as with ``microbatches=1``.
         fast_products: Whether large linear layers use a faster matrix product: in float32 on AMD processors with
-            AVX-512, and in 16 bits on processors without 16-bit units. It is on by default, unless the options ask for
-            whole batches without skipping.
+            AVX-512, and in 16 bits on processors without 16-bit units. It is on by default, unless both splitting and
+            skipping are off, as with ``microbatches=1``.
         fast_convolutions: Whether channels-last convolutions, normalizations and max pooling on a CPU run in faster
             kernels, which keep fewer activations; the default is ``channels_last``.
         audit: How often a batch is compared with the plain loop before its gradient is used: a number of batches, or
             ``"auto"`` for growing intervals. With either, a batch is also audited if it calls new operators or modules,
-            or has a new kind of data. None only compares skipping on four samples at the start.
+            or has a new kind of data. None turns audits off, except that skipping is compared on four samples before it
+            is first used.
         split: A function that splits batches which do not have one sample per row. ``split(batch)`` returns the number
             of samples and a function that makes a batch from a list of sample indexes.
         fused: Whether `step` uses the fused kernel of Adam and AdamW where you have set neither ``fused`` nor
             ``foreach``. It does by default, unless ``waves=1``.
         all_threads: Whether a forward or backward that runs alone takes all threads, rather than one wave's share.
-        divide: Whether batches may be split. If not, ``update="predicted"`` needs ``accumulate`` to be a multiple of
-            ``waves``.
+        divide: Whether batches may be split. False implies ``microbatches=1``, and differs from it only under
+            ``update="predicted"``. That rule divides a batch among the waves unless ``accumulate`` is a multiple of
+            ``waves``, so False then requires such a multiple.
         resync: Under ``update="neighbour"``, the number of updates after which a wave averages its weights with the
-            previous wave's. None means never.
+            previous wave's. ``"auto"`` means 32, and None means never.
         clip_grad_norm: The norm to which `step` clips the gradient; ``math.inf`` only computes ``step.grad_norm``.
         autocast: The autocast dtype for the forward, such as ``torch.bfloat16``.
         grad_scaler: A ``torch.amp.GradScaler`` for fp16.
@@ -99,7 +105,7 @@ class Wavelet:
             and may run on a wave's thread.
         compile: Whether to compile the model's forward.
         streams: On CUDA, ``"separate"`` gives each wave a stream of its own, in `step_many`, in `backward_many` and
-            under an asynchronous rule.
+            under an asynchronous rule. With ``"auto"`` or ``"shared"``, all waves use the caller's stream.
         replicate: Builds a fresh model, for asynchronous rules on a model that ``copy.deepcopy`` cannot copy.
         timeout: The number of seconds without progress after which a wait raises `NoProgressError`.
         budget: A bound on memory: bytes such as ``"2GiB"``, ``"auto"`` for what is free, or a multiple of one wave's

@@ -40,7 +40,7 @@ def describe(
     """Return the rule's own schedule, ``rule``, completed with the details of how the last batch's ``parts`` ran.
 
     ``is_serialized`` says that the backend makes each forward wait for all earlier collectives, and ``has_hooks`` that
-    an update needs the `HookLock`.
+    an update runs the user's code, such as an optimizer hook, and so must wait while a runner calls the loss.
     """
     if not parts:
         return rule

@@ -90,7 +90,8 @@ class Forward:
         options: The engine's options.
         device: The device that runs the forwards.
         buffers: The snapshot of the buffers to start from. Each forward updates it.
-        user_state: The user's model and optimizer.
+        user_state: Tracks the user's model and optimizer, and receives the buffers and attributes that a forward
+            replaces.
         exchange: The exchange between the ranks, which may modify the buffers before a forward.
         runners: The runners that compute a part's whole gradient if the fast path or microbatches gain anything.
         weighs: Whether the update rule weights its parts, so that the loss function may return a ``"weight"``.
@@ -177,8 +178,9 @@ class Forward:
     ) -> ForwardResult:
         """Run the forward of ``part`` on ``wave``, inside ``watched``. A wave's first two forwards get more checks.
 
-        ``factor_of`` maps the part's weight to the factor of its gradient. If the forward raises, the random state,
-        buffers, attributes and gradients are restored.
+        ``part`` is a batch, or the samples of it that this wave computes. ``watched`` lets a budget measure or pause
+        the forward. ``factor_of`` maps the part's weight to the factor of its gradient. If the forward raises, the
+        random state, buffers, attributes and gradients are restored.
         """
         device, replica = self._device, wave.replica
         # Keep the tensors that are replaced alive, since the device may still read them.

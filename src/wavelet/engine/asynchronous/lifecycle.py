@@ -29,8 +29,15 @@ class Lifecycle:
     Before `begin`, the number of waves is unknown, and nothing can run or fail.
 
     Args:
-        what_to_use: The advice for a user who uses the original model during a batch. See
-            `wavelet.engine.common.tool.Words.model`.
+        what_to_use: A sentence that says which model object the loss must use. It goes into the error for a loss or a
+            hook that uses the original model, instead of a replica, during a batch.
+
+    Attributes:
+        user_state: Keeps the user's model and optimizer in sync with the replicas. The runtime assigns it right after
+            construction. Its ``adopt`` copies the user's changes to the replicas, and its ``guard`` makes any use of
+            the user's tensors call `show_newest`. Its ``publish`` hands the newest state back, and its ``leave`` does
+            so for the last time.
+        running: Whether the waves may be training, so that the user's model may be out of date.
     """
 
     user_state: UserState
@@ -43,7 +50,12 @@ class Lifecycle:
         quiet_before_fork(self)
 
     def begin(self, machinery: Machinery) -> None:
-        """Take charge of the waves, which have just been created and are idle."""
+        """Take charge of the waves, which have just been created and are idle.
+
+        Args:
+            machinery: The runtime's components. Beside the waves, `end` must shut down the exchange with other ranks
+                and the runners, which compute the batches that are split or on the fast path, and have threads too.
+        """
         self._waves, self._turns = machinery.waves, machinery.waves.turns
         self._device, self._exchange = machinery.device, machinery.exchange
         self._runners = machinery.forward.runners
@@ -107,7 +119,7 @@ class Lifecycle:
             self.user_state.guard()
 
     def settle(self) -> None:
-        """Wait for all waves, and publish the newest state to the user's model and optimizer."""
+        """Drain: wait for all waves, and publish the newest state to the user's model and optimizer."""
         with draining():
             self.wait(self._is_idle)
             if self.running:
@@ -131,11 +143,13 @@ class Lifecycle:
         self.wait(self._is_idle)
         if self.serializes_waves:
             for wave in range(self._device.num_waves):
-                with self._device.forward(wave, after_turns=True):  # syncs the wave's stream with the caller's
+                with self._device.forward(wave, after_turns=True):  # syncs with the caller's stream and all updates
                     pass
 
     def show_newest(self) -> None:
-        """Drain the waves, because the user's model or optimizer is being used while they may run.
+        """Call `settle` on the user's behalf, because the model or the optimizer is used while the waves may run.
+
+        Only the thread that submits batches may drain. Another thread can take over that role once it has ended.
 
         Raises:
             ValueError: A loss function or a hook uses them in the middle of a batch.

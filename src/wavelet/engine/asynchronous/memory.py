@@ -54,7 +54,12 @@ class Memory:
                 self._install(request.plan)
 
     def watch(self, wave: Wave, number: int, batch: Any, *, updates: bool) -> Watch:
-        """Return how to observe and gate the next batch of ``wave``. If it must run alone, wait for the others."""
+        """Return how to observe and gate the next batch of ``wave``. If it must run alone, wait for the others.
+
+        ``updates`` says whether an update follows the batch. A batch on which the profiler measures something, its
+        *lesson*, runs alone. Once there is a plan, the other batches get a `Passage`, which pauses their forward until
+        earlier backwards have freed enough memory.
+        """
         if self._request is None:
             return self._free
         first = wave.sets_up(updates=updates)

@@ -45,9 +45,12 @@ class _Held(NamedTuple):
 
 
 class PrivateState:
-    """Compares the replicas with the ``model`` from which they were just made, and whose ``attributes`` they follow.
+    """Compares the replicas with the ``model`` from which they were just made.
 
-    ``refuses_state`` says whether `hidden_state` watches the first forwards.
+    Args:
+        attributes: Tracks the scalar attributes that do pass between the model and its replicas.
+        refuses_state: Whether `hidden_state` watches the first forwards, so that a replaced tensor needs no report
+            (rule 3).
     """
 
     def __init__(

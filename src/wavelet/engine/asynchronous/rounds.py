@@ -75,6 +75,9 @@ class Rounds:
     def share(self, weight: float | None, samples: float | None = None) -> Share:
         """Add the next part's weight to the round's totals, and return the part's share.
 
+        The share's ``size`` is the part's weight relative to the round's first part, and multiplies its loss. Its
+        ``unit`` is what a size of 1 weighs against the other ranks.
+
         Args:
             weight: The part's weight relative to the round's other parts, or None if all count equally.
             samples: The part's number of samples. If it is given, the round is weighted against other ranks by its

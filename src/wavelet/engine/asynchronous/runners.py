@@ -98,7 +98,11 @@ class Runners:
             self._warn_of_ignored_options(obstacle)
 
     def offer(self, wave: Wave, batch: Any, number: int, request: GradientRequest) -> ComputedPart | None:
-        """Compute the gradient of a wave's part of batch ``number``, or return None if no feature would be used."""
+        """Compute the gradient of a wave's part of batch ``number``, or return None if no feature would be used.
+
+        ``request`` gives the factor by which the gradient is multiplied. The gradient is left in the replica's
+        ``.grad``.
+        """
         if not self._runners:
             return None
         runner = self._runners[wave.index]

@@ -50,6 +50,10 @@ class ReplicaRuntime(Runtime):
 
     Args:
         waves: The number of waves, or a function that chooses it from the runtime and the first batch.
+
+    Attributes:
+        machinery: The waves, the update rule and the other components. They exist once the number of waves is known.
+        memory: Measures the first batches, and then pauses forwards to keep the budget, if there is one.
     """
 
     def __init__(

@@ -38,7 +38,15 @@ A smaller one takes about a millisecond either way, so its results stay bitwise 
 
 
 class Machinery(NamedTuple):
-    """The components of the asynchronous runtime."""
+    """The components of the asynchronous runtime.
+
+    Args:
+        rule: Owns the replicas' weights and optimizers, and turns gradients into updates.
+        waves: The replicas with the threads that run their backwards and updates.
+        forward: Runs each forward on the caller's thread, and carries the buffers from one replica to the next.
+        memory: Keeps the memory budget, if there is one.
+        private_state: Warns about Python state that diverges between the replicas; None if they share that state.
+    """
 
     device: Device
     exchange: Exchange
@@ -51,6 +59,9 @@ class Machinery(NamedTuple):
 
 def make_machinery(options: Options, user_state: UserState, num_waves: int) -> Machinery:
     """Connect to the other ranks and build the components. With ``waves="auto"``, rank 0's number of waves is used.
+
+    ``user_state`` holds the user's model and optimizer. They are copied for the waves, and ``user_state`` is then
+    attached to the copies, to keep both sides in sync.
 
     Raises:
         ValueError: The model cannot run in waves, or the ranks differ.

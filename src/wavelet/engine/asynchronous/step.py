@@ -37,6 +37,11 @@ class SubmittedPart:
 class StepInFlight(Step):
     """The result of ``engine.step(batch)``, whose forward has run but whose backward and update may be pending.
 
+    Args:
+        parts: The pieces into which the batch was divided among the waves; one for a whole batch.
+        turns: Lets `wait` block until a wave is done, and knows which batches a failure has ended.
+        hook_lock: The lock that an update with hooks needs. A loss that waits for this step releases it meanwhile.
+
     Attributes:
         number: The batch's number, from 0.
     """

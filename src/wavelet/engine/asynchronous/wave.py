@@ -59,7 +59,12 @@ class WaveTask:
 
 
 class Wave:
-    """One of the K waves: a replica, a thread, and at most one batch in flight."""
+    """One of the K waves: a replica, a thread, and at most one batch in flight.
+
+    Args:
+        rule: The update rule, which accumulates this wave's gradients and updates its weights.
+        turns: Makes all waves exchange and update one at a time, in batch order, and collects their errors.
+    """
 
     def __init__(self, index: int, replica: Replica, rule: UpdateRule, turns: OrderedTurns, device: Device) -> None:
         self.index = index

@@ -198,8 +198,12 @@ class Options:
     """The validated arguments of an engine; see `wavelet.Wavelet`.
 
     Args:
+        settings: The values of ``accumulate``, ``clip_grad_norm`` and ``resync``.
         memory_limit: The memory budget or plan that the user has asked for, or None.
+        exchange: The description of how the ranks synchronize, such as ``AllReduce()``; None if the engine sends
+            nothing itself.
         chosen: Whether Wavelet chooses the number of waves, so that the ranks must agree on it.
+        tuning: The switches for splitting, skipping, the kernels and audits, with their defaults filled in.
         overlap_forward: Whether the user has asked for ``AllReduce(overlap_forward=True)``, even if in vain.
     """
 

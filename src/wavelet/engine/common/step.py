@@ -59,7 +59,11 @@ class Step(ABC):
 
 
 class FinishedStep(Step):
-    """A step whose work was done, or launched on the GPU, before the call returned; its batch ran in ``schedule``."""
+    """A step whose work was done, or launched on the GPU, before the call returned; its batch ran in ``schedule``.
+
+    The ``loss`` and the gradient's ``norm`` are scalars that may still be on their way from a GPU. Only reading them
+    waits.
+    """
 
     def __init__(
         self,

@@ -24,6 +24,8 @@ class BatchContext:
 
     Args:
         batch: The batch as the user gave it.
+        model: The engine's wrapper around the user's model, with cached lists of its modules and parameters.
+        tuning: The engine's switches for splitting, skipping, the kernels and audits.
         number: The batch's number, counted from 0.
         is_last: Whether an update follows the batch.
         accumulates: Whether memory must be left for the gradient of earlier batches.

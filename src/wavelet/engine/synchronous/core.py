@@ -48,6 +48,8 @@ class EngineCore:
         hooks: The stack that removes the engine's hooks from the optimizer when the engine ends.
         has_stepped: Whether the user's loop has called ``step``.
         uses_backward: Whether the user's loop has called ``backward``.
+        runner: Adds one batch's gradient to ``.grad``, with the optimizations that pass their checks.
+        updater: Turns the accumulated gradient into new weights.
     """
 
     def __init__(self, model: nn.Module, optimizer: Optimizer, options: Options, waves: int) -> None:
@@ -198,7 +200,11 @@ class EngineCore:
         return DdpPeers(self.model, on_begin) if self._can_correct() else Peers(on_begin)
 
     def finished(self, shares: Shares, norm: Tensor | None, schedule: Schedule) -> Step:
-        """Count a batch, and return what the caller gets for it."""
+        """Count a batch, and return what the caller gets for it.
+
+        ``shares`` holds the batch's loss and outputs, and ``norm`` is the gradient norm of the update that followed, if
+        any.
+        """
         self.count_batches(self.num_batches + 1)
         overlap = self._overlap_obstacle if self.overlapping is None else self.overlapping.status
         if overlap is not None:

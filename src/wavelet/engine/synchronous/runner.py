@@ -48,7 +48,10 @@ _REPLAYING = frozenset({Feature.RECOMPUTATION, Feature.INSIDE})
 
 
 class Runner:
-    """Adds the gradient of a batch to ``.grad``. It shares what is known about the loss with ``first``, if given.
+    """Adds the gradient of a batch to ``.grad``. Under an asynchronous rule, each replica has a runner.
+
+    Args:
+        first: The runner of the first replica, with which this runner shares the results of checks and audits.
 
     Attributes:
         chooser: Chooses the features of each attempt.
@@ -113,7 +116,13 @@ class Runner:
         return self.auditor.began_with_whole_batch and (self.auditor.checking or self.is_comparing_real_run)
 
     def run(self, context: BatchContext, request: GradientRequest, peers: Peers) -> Shares:
-        """Run a batch, and return its loss and outputs."""
+        """Run a batch, and return its loss and outputs.
+
+        Args:
+            context: The batch, with its number, its kind and its padding.
+            request: Gives the factor by which the gradient is multiplied.
+            peers: The hooks through which the attempts communicate with other ranks, if there are any.
+        """
         return self._run(context, request, peers, declines_plain=False).gradient.shares
 
     def run_unless_plain(self, context: BatchContext, request: GradientRequest, peers: Peers) -> Shares | None:

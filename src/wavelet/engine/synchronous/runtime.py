@@ -31,7 +31,12 @@ if TYPE_CHECKING:
 
 
 class SynchronousRuntime(Runtime):
-    """Passes the calls on to `StepCalls` and `BackwardCalls`, and saves and loads the state of all parts."""
+    """Passes the calls on to `StepCalls` and `BackwardCalls`, and saves and loads the state of all parts.
+
+    `StepCalls` implements ``engine.step``, and `BackwardCalls` implements ``engine.backward``. They share an
+    `EngineCore`, which holds the model, the connection to other ranks, and the `Runner` that computes each batch's
+    gradient.
+    """
 
     def __init__(self, model: nn.Module, optimizer: Optimizer, scheduler: Any, options: Options, waves: int) -> None:
         check_fabric(model, on_replicas=False)

@@ -1,4 +1,7 @@
-"""Saves and loads the weights, the optimizer and the loss scale of the synchronous runtime."""
+"""Saves and loads the weights, the optimizer and the loss scale of the synchronous runtime.
+
+``scale`` is the engine's copy of the state of the user's GradScaler, or None without an enabled one.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ from wavelet.engine.synchronous.model import Model
 def save(model: Model, optimizer: Optimizer, scale: LossScale | None) -> dict[str, Any]:
     """Return the weights, optimizer state and loss scale without copying. A sharded model gives this rank's shards."""
     if scale is not None:
-        scale.adopt()
+        scale.adopt()  # takes over what the user has changed in the GradScaler
     optimizer_state = optimizer.state_dict()
     weights = [local(parameter).detach() for parameter in model.parameters]
     if _has_shards(model):
@@ -57,13 +60,18 @@ def load(state: dict[str, Any], model: Model, optimizer: Optimizer, scale: LossS
             member.state.update(spread_state)
     if scale is not None:
         scale.load_state_dict(state["loss_scale"])
-        scale.publish()
+        scale.publish()  # writes the loaded scale into the user's GradScaler
     if "wanted" in state:
         _upgrade_earlier_release(state, optimizer, scale)
 
 
 def _upgrade_earlier_release(state: dict[str, Any], optimizer: Optimizer, scale: LossScale | None) -> None:
-    """Finish loading from a release that saved a copy of the optimizer which lagged behind, and unscaled gradients."""
+    """Finish loading a state of a release that trained with a copy of the optimizer.
+
+    The copy had the hyperparameters of the last update (``"applied"``), so the user's later changes (``"wanted"``) are
+    made now. That release also saved the accumulated gradient (``"total"``) without the loss scale, which this runtime
+    expects it to have.
+    """
     for group, applied, wanted in zip(optimizer.param_groups, state["applied"][0], state["wanted"], strict=True):
         group.update(changed_entries(applied, wanted))
     if scale is not None:

@@ -1,7 +1,8 @@
 """The ``delayed`` rule: SGD with stale gradients, where a gradient from K−1 updates ago updates the newest weights.
 
-With K waves this equals serial SGD with delay d = K−1, bitwise. At full rate that is less stable: on ½λx² it converges
-iff ηλ < 2·sin(π/(2(2d+1))), that is 2, 1, 0.618, 0.445 for K = 1, 2, 3, 4 (Yu, Chen, Poor 2024, discrete form).
+With K waves this equals serial SGD with delay d = K−1, bitwise. The delay lowers the largest stable learning rate η. On
+the quadratic loss ½λx², SGD converges if and only if ηλ < 2·sin(π/(2(2d+1))). That limit is 2, 1, 0.618 and 0.445 for K
+= 1, 2, 3 and 4 (Yu, Chen, Poor 2024, discrete form).
 """
 
 from __future__ import annotations
@@ -20,16 +21,22 @@ from wavelet.engine.optimizers.hyper_parameters import HyperParameters
 
 
 class Delayed(UpdateRule):
-    """Keeps one copy of the weights per wave, and a single optimizer that moves to the copy that it updates next."""
+    """Keeps one copy of the weights per wave, and a single optimizer that moves to the copy that it updates next.
+
+    ``weights[wave]`` lists a wave's parameters, and ``newest`` is the wave that has updated last. An update copies the
+    newest weights into its own wave, and steps them there.
+    """
 
     name = "delayed"
 
     def _make_optimizers(self, user_parameters: list[nn.Parameter], optimizer: Optimizer) -> list[OptimizerCopy]:
+        """Make the one optimizer. It holds placeholder parameters, which ``move_to`` points at any wave's weights."""
         self._ever_trained = [False] * len(user_parameters)
         own = [stand_in(parameter) for parameter in self.weights[0]]
         return [OptimizerCopy(optimizer, user_parameters, own)]
 
     def kept(self) -> dict[str, Any]:
+        """Return the rule's own state for a checkpoint."""
         return {**super().kept(), "ever_trained": list(self._ever_trained)}
 
     def load_kept(self, kept: dict[str, Any]) -> None:

@@ -24,7 +24,11 @@ from wavelet.exchange import Share
 
 
 class WholeRounds(UpdateRule):
-    """A round is ``accumulate`` batches, with equally many parts per wave. Their gradients are summed in order."""
+    """A round is ``accumulate`` batches, with equally many parts per wave. Their gradients are summed in order.
+
+    A *part* is a batch, or the piece of a batch that one wave computes. Its ``position`` is its index in the round, and
+    its ``share`` is its weight in the round's mean gradient.
+    """
 
     whole_rounds = True
 

@@ -38,6 +38,10 @@ class UpdateRule(ABC):
         settings: The settings for accumulation, clipping and resynchronization.
         loss_scale: The scale of fp16 losses, if any.
         device: The device on which the waves run.
+
+    Attributes:
+        newest: The index of the wave whose weights the user's model gets at a drain.
+        optimizers: The copies of the user's optimizer, either one for each wave or one for all.
     """
 
     name: ClassVar[str]

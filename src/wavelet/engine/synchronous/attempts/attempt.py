@@ -25,7 +25,12 @@ from wavelet.waves.refusal import Refusal, Refused
 
 
 class Workspace(NamedTuple):
-    """The parts of an engine that all of its attempts use."""
+    """The parts of an engine that all of its attempts use.
+
+    Args:
+        executor: Runs the forwards and backwards of a schedule, and owns the waves' threads.
+        rollback: Saves and restores the random state, the buffers and the model's counters.
+    """
 
     model: Model
     options: Options

@@ -25,6 +25,10 @@ _COMMUNICATES = Refusal(Code.COMMUNICATES, "the loss communicates with other ran
 class AttemptVerifier:
     """Verifies an attempt that may have to be repeated, and restores the modules if it is.
 
+    Args:
+        choice: The attempt's microbatches and features. Its ``program`` lists the calls that audits have seen, and its
+            ``ledger`` records what the fast path does.
+
     Attributes:
         alarms: Failure flags that are held in tensors. CPU flags take effect at once, and GPU flags are read together.
     """

@@ -37,7 +37,11 @@ _LEFT_OUT = "this batch's audit has left that out to look for a fault"
 
 
 class Recovery:
-    """Carries one batch from each attempt to the next. ``standing`` are the refusals of earlier audits.
+    """Carries one batch from each attempt to the next. The runner calls `give_up` after each error.
+
+    Args:
+        request: Gives the factor by which each attempt multiplies the gradient.
+        standing: The refusals of earlier audits, whose features are off from the first attempt on.
 
     Attributes:
         retry: The features that the batch has given up so far.

@@ -63,6 +63,9 @@ class AuditFailed(Refused):
 class Auditor(CheckClock):
     """Keeps what the audits of one engine have found, in its ``records``.
 
+    Args:
+        records: The audit history of each kind of batch, if it is shared with the auditor of another replica.
+
     Attributes:
         is_watched: Whether the user's code reads ``engine.checking``, and so omits side effects in the extra calls.
         is_comparing_real_run: Whether the running attempt is the real one, and is compared all the same.
@@ -108,7 +111,18 @@ class Auditor(CheckClock):
 
 
 class BatchAudit:
-    """The audit of one batch, over all of its attempts. ``standing`` are the refusals of earlier audits."""
+    """The audit of one batch, over all of its attempts.
+
+    The runner passes each ``choice`` of microbatches and features to `candidate`. If that returns an attempt, the
+    choice must pass `commit_real_run` or `compare`. The runner calls `end` once the batch has run.
+
+    Args:
+        context: The batch, with its number, its kind and the engine's ``audit`` option.
+        request: Gives the factor by which the real attempt multiplies the gradient.
+
+    Attributes:
+        standing: The refusals of earlier audits, whose features are off from the first attempt on.
+    """
 
     def __init__(self, auditor: Auditor, context: BatchContext, request: GradientRequest) -> None:
         self._auditor = auditor

@@ -34,7 +34,11 @@ class Conduct(NamedTuple):
 
 
 def needs_sandbox(model: nn.Module, sandbox: Sandbox, modules: ModuleChanges) -> bool:
-    """Compute `Conduct.needs_sandbox` for a run that has not been undone yet."""
+    """Compute `Conduct.needs_sandbox` for a run that has not been undone yet.
+
+    ``sandbox`` has logged the run's writes to tensors and its use of generators. ``modules`` holds the snapshots of the
+    modules from before the run.
+    """
     buffers = {storage_id(buffer) for buffer in model.buffers() if has_storage(buffer)}
     if sandbox.has_own_generator or not sandbox.written <= buffers:
         return True

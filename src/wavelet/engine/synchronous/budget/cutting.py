@@ -55,7 +55,15 @@ def fitting_for(
     waves: int,
     fast: FastPath | None,
 ) -> tuple[Fitting, list[list[int]]]:
-    """Return the `Fitting` for a batch, and the sample indices of each microbatch, with the longest samples first."""
+    """Return the `Fitting` for a batch, and the sample indices of each microbatch, with the longest samples first.
+
+    Args:
+        split: The microbatches that were chosen for speed, or the whole batch.
+        meter: Measures the memory of a microbatch by running it.
+        footprint: Returns the measurements so far, given a number of recomputed blocks.
+        room: The bytes available for activations.
+        fast: The fast path with which the batch will run, or None.
+    """
     rows = rows_or_one(context)
     model = context.model
     sides = split.sides
@@ -95,6 +103,10 @@ def cut_to_fit(
     """Cut each group of samples until it fits. With ``overlaps``, leave room for a second wave if that pays.
 
     With ``wants_fewest``, the whole batch is regrouped into as few microbatches as fit.
+
+    Args:
+        evidence: What the gradient check has found, such as the padding that is trimmed.
+        fitting: Bounds the memory of any group of the batch's samples, and measures where it must.
     """
     rows = rows_or_one(context)
     lengths = sample_lengths(rows, evidence.sides)

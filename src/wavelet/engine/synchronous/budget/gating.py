@@ -75,7 +75,11 @@ class Gating:
 
     @contextmanager
     def watch(self, batch: GatedBatch, index: int, turns: Turns) -> Iterator[Watcher]:
-        """Surround a forward, which waits before each block until the backwards before it have freed enough."""
+        """Surround a forward, which waits before each block until the backwards before it have freed enough.
+
+        ``index`` is the number of the microbatch, and ``turns`` lets the threads wait for each other. The yielded
+        watcher must be told when this microbatch's backward is done, since later forwards wait for that.
+        """
         random_state = RandomState(self._device)
         passage = self._next_passage(batch, index, turns)
         edges = self._edges(batch, index)

@@ -97,7 +97,14 @@ class InsidePlanner:
     ) -> WholeBatchPlan | None:
         """Return a plan if the batch runs with microbatches inside modules or under FSDP, and otherwise None.
 
-        ``samples`` holds the indices of all samples, the longest first.
+        Plans and measurements are remembered for each ``kind`` of batch.
+
+        Args:
+            request: The settings for splitting each call of a module.
+            retry: The features that earlier attempts at this batch have given up.
+            fitting: Measures the batch's memory, and knows the room for activations and the blocks that may be
+                recomputed.
+            samples: The indices of all samples, the longest first.
         """
         room = int(max(0, fitting.room))
         if not self._may_split_modules(retry):

@@ -45,7 +45,12 @@ _least_budget = lru_cache(least_budget)
 
 
 class Fit(NamedTuple):
-    """Microbatches whose memory is known, and the number of blocks that they recompute."""
+    """Microbatches whose memory is known, and the number of blocks that they recompute.
+
+    Args:
+        fitting: Holds the memory bound of each microbatch, and the fast path with which it was measured.
+        whole: The plan of a whole batch that has microbatches inside modules or runs under FSDP; otherwise None.
+    """
 
     split: Split
     fitting: Fitting
@@ -54,7 +59,14 @@ class Fit(NamedTuple):
 
 
 class Pacing:
-    """Turns a `Fit` into a `BatchChoice` with a schedule and gates, and reports it to the `PlanRecord`."""
+    """Turns a `Fit` into a `BatchChoice` with a schedule and gates, and reports it to the `PlanRecord`.
+
+    Args:
+        chooser: Chooses the schedule, if memory allows several waves.
+        gating: Pauses the forwards at their gates while the batch runs.
+        room: Knows how many bytes the budget leaves for activations.
+        record: Keeps ``engine.plan`` up to date.
+    """
 
     def __init__(
         self, model: Model, chooser: Chooser, gating: Gating, room: Room, record: PlanRecord, waves: int
@@ -70,7 +82,11 @@ class Pacing:
     def choice(
         self, fit: Fit, verdict: Verdict | None, profile: Profile, memory: BatchMemory, retry: Retry
     ) -> BatchChoice:
-        """Choose the schedule of microbatches that fit, and the gates at which their forwards wait."""
+        """Choose the schedule of microbatches that fit, and the gates at which their forwards wait.
+
+        ``profile`` has the most memory of any microbatch at each block, and ``memory`` has the bytes available to this
+        batch.
+        """
         bounds = fit.fitting.bounds(fit.split, fit.recomputed)
         # With two waves each pair of microbatches has its own gates, so that small ones wait less than the largest.
         has_gates_by_pair = self._waves == 2 and not self._has_given_plan

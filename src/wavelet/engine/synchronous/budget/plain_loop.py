@@ -60,7 +60,10 @@ class PlainLoopMemory:
         self._too_large: dict[str, float] = {}
 
     def within(self, context: BatchContext, footprint: Callable[[int], Footprint], room: float) -> PlainBatch | None:
-        """Return a `PlainBatch` if the whole batch is known to fit into ``room`` bytes, which must be finite."""
+        """Return a `PlainBatch` if the whole batch is known to fit into ``room`` bytes, which must be finite.
+
+        ``footprint(n)`` returns the measurements so far with n recomputed blocks. New measurements are added there.
+        """
         if not 0 < room < math.inf or context.elements >= self._too_large.get(context.kind, math.inf):
             return None
         if not isinstance(context.rows, Rows) or context.model.is_compiled():  # no subset could be measured
@@ -99,6 +102,10 @@ class PlainLoopMemory:
 
 class AmpleBatches:
     """Plans the batches that have so much memory to spare that they run as they would without a budget.
+
+    Args:
+        gating: Stops a forward that takes a path through the model that was not measured.
+        record: Keeps ``engine.plan`` up to date.
 
     Attributes:
         chooser: The chooser for these batches. It shares the verdicts on splitting with the chooser of tight batches.

@@ -66,6 +66,9 @@ _COPIES_OF_FILTERS = 4
 class BudgetPlanner:
     """Makes the `BatchChoice` for each batch under a budget.
 
+    Args:
+        chooser: Chooses microbatches and a fast path for speed, which the planner then fits into the budget.
+
     Attributes:
         room: The memory that the budget leaves for activations.
         record: The keeper of the plan of the batch that has taken the most memory so far.
@@ -116,6 +119,8 @@ class BudgetPlanner:
 
     def choose(self, context: BatchContext, retry: Retry, *, given: BatchChoice | None = None) -> BatchChoice:
         """Plan a batch. If a choice is ``given``, keep its microbatches and its fast path.
+
+        ``retry`` holds the features that this batch has given up. Planning adds those for which there is no room.
 
         Raises:
             Refused: The batch must be planned again without a feature.

@@ -29,6 +29,10 @@ _FRAGMENTATION_DIVISOR = 8
 class PlanRecord:
     """Maintains the public `Plan` from the plans of the individual batches.
 
+    Args:
+        room: Knows how many bytes the budget leaves for activations, and is told how many each batch may hold.
+        given_plan: The plan that the user has passed in place of a budget, or None.
+
     Attributes:
         plan: The user's plan until a batch exceeds it, and otherwise the plan of the largest batch so far.
     """

@@ -27,7 +27,11 @@ _MAX_FAILED_ALLOCATIONS = 5
 
 
 class BudgetRecovery(Recovery):
-    """Decides how to retry a failed batch under a budget. The arguments after ``planner`` are those of `Recovery`."""
+    """Decides how to retry a failed batch under a budget. The arguments after ``planner`` are those of `Recovery`.
+
+    Each ``_after_`` method returns whether the batch can be tried again. It either adds a feature to ``retry``, which
+    lists what the next attempt must do without, or changes how the ``planner`` fits that attempt into the budget.
+    """
 
     _is_bounded = True
 

@@ -49,7 +49,10 @@ from wavelet.waves.skipping.verdict import SkipVerdict
 from wavelet.waves.stored import ByKind
 
 FEATURES: list[type[AttemptFeature]] = []
-"""The features that decide in their own ``choose``. The built-in ones interact, so the `Chooser` weighs them."""
+"""The extension point for further features: a class that is listed here decides in its ``choose`` whether it applies.
+
+The list is empty, since the built-in features depend on each other, and so the `Chooser` decides on them itself.
+"""
 _EXPLAINED = Feature.SPLIT, Feature.TRIM, Feature.SECOND_WAVE, Feature.TOKENS
 """The features whose absence a choice's reason explains already."""
 
@@ -67,11 +70,17 @@ _TOO_MANY_KINDS = Refusal(
 )
 _DOMINANT_SAMPLE = Refusal(Code.NOT_FASTER, "one sample has most of the work", Feature.SECOND_WAVE)
 _ABOUT_AS_LARGE = 0.8
-"""The size ratio of the last two microbatches from which the last forward ends with the backward beside it."""
+"""A last microbatch of this share of the previous one's size ends its forward about when that one's backward ends."""
 
 
 class Chooser:
     """Makes a `BatchChoice` for each batch.
+
+    The methods take the batch as ``context``. Their ``retry`` holds the features that earlier attempts at this batch
+    have given up, each with its reason, so that they are not chosen again.
+
+    If the loss's side effects, such as printing, must happen once per batch, the loss comes with a guard. The chooser
+    tells that guard which calls may be repeated, and the guard can demand the plain loop.
 
     Args:
         waves: The engine's number of waves.
@@ -83,7 +92,8 @@ class Chooser:
         verdicts: The verdicts on splitting, for each kind of batch.
         splitter: Runs the gradient check, and splits batches.
         fast_paths: Runs the check for skipping, and chooses the fast path.
-        passes_ddp_late: Whether DDP is called only after the forwards, so that they can be repeated.
+        passes_ddp_late: Whether forwards may bypass the DDP wrapper, so that one rank can repeat them alone. Only their
+            loss then passes through DDP, just before the backward.
     """
 
     def __init__(
@@ -135,7 +145,11 @@ class Chooser:
         return None if refusal is None else BatchChoice.shortcut(context.batch, refusal)
 
     def choose(self, context: BatchContext, retry: Retry, limit: CheckLimit | None = None) -> BatchChoice:
-        """Choose for a batch whose memory is no concern, given what it has given up. Checks stay within ``limit``."""
+        """Choose the next attempt at a batch, without fitting it into a memory budget.
+
+        ``limit`` bounds the memory of the gradient check. It is given under a budget that has room to spare for the
+        batch itself.
+        """
         request = self.split_request(context, limit)
         split, verdict = self.split(context, request, retry)
         split, fast = self.fast_path(context, split, verdict, retry)
@@ -163,7 +177,10 @@ class Chooser:
     def in_order(
         self, split: Split, schedule: Schedule, fast: FastPath | None, listed: Sequence[AttemptFeature] = ()
     ) -> tuple[AttemptFeature, ...]:
-        """Return the features that follow from these decisions."""
+        """Return the attempt's features, in the order in which failed audits give them up.
+
+        ``listed`` are the features from `FEATURES` that apply to the batch.
+        """
         features: list[AttemptFeature] = []
         if schedule.waves > 1 and not self._model.wrappers:  # DDP needs the backwards joined, whatever an audit finds
             features.append(SecondWave())
@@ -260,7 +277,11 @@ class Chooser:
     def fast_path(
         self, context: BatchContext, split: Split, verdict: Verdict | None, retry: Retry
     ) -> tuple[Split, FastChoice]:
-        """Return ``split`` with the reasons against skipping and the kernels added to its own, and the fast path."""
+        """Choose the fast path. Also return ``split``, whose printed reason now says why any part is off.
+
+        The choice's ``path`` is None without a fast path. Its ``unskipped`` says why a batch that was meant to skip
+        tokens does not.
+        """
         if verdict is None:
             fast = self._beside_backward_hooks(context, split, retry)
             fast = fast._replace(unskipped=retry.refusals.get(Feature.TOKENS))
@@ -369,7 +390,10 @@ class Chooser:
         return split, chosen
 
     def _is_audited_alone(self, context: BatchContext) -> bool:
-        """Whether an audit follows a check before other ranks or other batches rely on it."""
+        """Whether a gradient check may leave its comparison of the whole batch to the audit that follows it.
+
+        It may not if audits are off, or if other ranks or overlapping batches rely on the check's result before then.
+        """
         has_company = context.weighs_ranks or self._model.is_sharded or context.num_overlapping > 1
         return context.tuning.audit is not None and not has_company
 
@@ -442,7 +466,11 @@ class Chooser:
         return min(self._waves, torch.get_num_threads()) if self._is_cpu else 1  # one stream overlaps nothing
 
     def _tail(self, split: Split, *, shares_work: bool) -> Tail:
-        """Choose how the last backward of tick-tock uses the threads that become idle."""
+        """Choose how the last backward of tick-tock uses the threads that become idle.
+
+        With ``"shared"`` the idle wave computes weight gradients. With ``"alone"`` the last backward waits for the
+        earlier ones, and takes all threads. With ``"unchanged"`` the threads stay idle.
+        """
         if not self._model.is_mostly_frozen():
             return "shared" if shares_work else "unchanged"
         # There are hardly any weight gradients to share. Taking all threads pays unless it means a long wait.
@@ -452,12 +480,17 @@ class Chooser:
     def _may_split_backward(self, verdict: Verdict | None) -> bool:
         """Whether a second wave may compute the weight gradients of a whole batch.
 
-        Unless large convolutions have most of the work, the first batch leaves an obstacle in the verdict.
+        That pays only if large convolutions have most of the work. The first batch of a kind tries it, and otherwise
+        sets ``verdict.obstacle``, so that later batches do not.
         """
         return verdict is not None and verdict.obstacle is None and not self._model.is_mostly_frozen()
 
     def _num_joined(self, split: Split) -> int:
-        """Return how many microbatches the last backward must take together to hide what the ranks send."""
+        """Return how many microbatches the last backward must take together to hide what the ranks send.
+
+        Such *joined* microbatches go backward through each layer together, so that the layer's gradient is complete
+        early and can be sent while the layers below compute.
+        """
         verdict = split.verdict
         if not self._may_join or verdict is None or verdict.evidence.cost is None or self._casts_weights(verdict):
             return 1
@@ -478,9 +511,10 @@ class Chooser:
 
 
 def notes_on(refusals: Sequence[Refusal]) -> list[str]:
-    """Return a clause for each of an audit's refusals that the reason of a choice does not give already."""
+    """Return a clause "X is off because ..." for each refusal of an audit that the `Chooser` has not reported yet."""
     names = {*_EXPLAINED, *(feature.name for feature in FEATURES)}
-    # One wave, unlike a batch that is whole or skips nothing, would not suggest that the kernels are off too.
+    # A cause that is already printed is not repeated for the kernels. The exception is a cause printed only for the
+    # second wave, from which a reader would not guess that the kernels are off too.
     explained = [refusal for refusal in refusals if refusal.feature in names - {Feature.SECOND_WAVE}]
     others = (refusal for refusal in refusals if refusal.feature not in names)
     return [refusal.as_note() for refusal in others if not any(map(refusal.repeats, explained))]

@@ -93,7 +93,14 @@ def _why_still_idle(verdict: SkipVerdict, part: Feature) -> Refusal:
 
 
 class FastPaths:
-    """Makes the `FastPath` of each batch. The verdicts ``of_splitting`` say what the gradient check has measured.
+    """Makes the `FastPath` of each batch. That object runs one attempt with skipping and the fast kernels.
+
+    The methods take the batch as ``context`` and its microbatches as ``split``. Their ``retry`` holds the parts that
+    earlier attempts at this batch have given up.
+
+    Args:
+        of_splitting: The gradient check's verdicts, which have the cost of a forward and say whether it casts weights.
+        is_bounded: Whether a forward must take no more memory than a budget has measured for it.
 
     Attributes:
         parts: Says which parts of the fast path suit the model.

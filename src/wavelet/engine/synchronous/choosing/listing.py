@@ -70,7 +70,12 @@ def _entry(feature: Feature, refusals: Mapping[Feature, Refusal | None]) -> Opti
 
 
 class Listing:
-    """Adds the list of optimizations to a runner's schedules. It repeats no warning of the listing ``first``."""
+    """Adds the list of optimizations to a runner's schedules.
+
+    Args:
+        parts: Says which parts of the fast path suit the model, and which the options or the device rule out.
+        first: The listing of another replica, whose warnings this listing does not repeat.
+    """
 
     def __init__(self, parts: Parts, waves: int, first: Listing | None = None) -> None:
         self._parts = parts
@@ -79,7 +84,10 @@ class Listing:
         self._of_shortcuts: dict[tuple[str, int], Schedule] = {}  # by the reason and the number of threads
 
     def complete(self, schedule: Schedule, choice: BatchChoice, context: BatchContext, retry: Retry) -> Schedule:
-        """Return a batch's schedule with its optimizations. Warn once of each requested option that has no effect."""
+        """Return a batch's schedule with its optimizations. Warn once of each requested option that has no effect.
+
+        ``choice`` describes the attempt that has counted, and ``retry`` holds what the earlier attempts have given up.
+        """
         key = schedule.reason, torch.get_num_threads()
         if choice.is_shortcut and key in self._of_shortcuts:
             return self._of_shortcuts[key]

@@ -1,7 +1,8 @@
-"""The stricter rule for a loss whose author has never heard that it may be called several times.
+"""Keeps side effects to once per batch, in a loss that was not written to be called several times.
 
-1. A loss that reaches an iterator, or one of the `outlets`, runs as in the plain loop from that batch on.
-2. A call that may be repeated is stopped just before any effect that `noticing` sees. It is undone like any failed
+1. A loss that reaches an iterator, or a file, connection or logger (see `outlets`), runs as in the plain loop from that
+batch on. 2. A call that may be repeated is stopped just before any effect that `noticing` sees. It is undone like any
+failed
    attempt, and that batch and all later ones run as in the plain loop.
 3. Both also hold under a budget, which is then given up with a warning.
 4. Forward hooks count as a part of the loss, so the activations that one collects in an extra call are removed again.
@@ -55,7 +56,11 @@ class EffectGuard:
         self.effect = ""
 
     def begin_choice(self, context: BatchContext, shortcut: Refusal | None, *, has_budget: bool) -> Refusal | None:
-        """Precede each choice for a batch that runs alone. Return why it runs plainly, which may be its shortcut."""
+        """Return why a batch must run as in the plain loop, or None if its features may be chosen.
+
+        This precedes each choice for a batch that overlaps no other. ``shortcut`` is the chooser's own reason for the
+        plain loop, if it has one, which saves searching the loss for effects.
+        """
         self._has_budget = has_budget
         self._batch_alone = context.number
         refusal = shortcut if shortcut and not self.effect else self.refusal(context)

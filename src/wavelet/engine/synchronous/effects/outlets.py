@@ -45,7 +45,11 @@ pandas, and the metrics of most other libraries."""
 
 
 def outlet_in(reach: Reach) -> str:
-    """Return a phrase such as "the file 'self.log_file'" for the first outlet, or an empty string."""
+    """Return a phrase such as "the file 'self.log_file'" for the first outlet, or an empty string.
+
+    An *outlet* is anything through which the loss could have an effect that cannot be undone. ``reach`` lists the
+    objects that the loss's code can get at, and the names that this code uses.
+    """
     for name, value in reach.values:
         if issubclass(type(value), io.IOBase):
             return f"the file {name!r}"

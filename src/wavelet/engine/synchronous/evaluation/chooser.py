@@ -37,6 +37,7 @@ class EvaluationChooser(Chooser):
     """Gives a batch the fast path, or else leaves it to the plain loop."""
 
     def choose(self, context: BatchContext, retry: Retry, limit: CheckLimit | None = None) -> BatchChoice:
+        """Choose for the batch in ``context``, without the features that its earlier attempts have put in ``retry``."""
         for parameter in self._model.parameters:
             if isinstance(parameter, Withheld):  # an asynchronous engine trains it, and skipping needs a plain tensor
                 delegate(parameter.drain_engine)

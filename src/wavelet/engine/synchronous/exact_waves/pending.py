@@ -1,8 +1,8 @@
-"""Holds an update whose gradient is still arriving, and makes each part of it when its tensors are first used.
+"""Holds an update whose gradient is still arriving, and applies it to each bucket of weights at their first use.
 
-1. Until its part is made, a weight or a tensor of the optimizer's state is behind a `Guard`. Any operator on it waits.
-2. While the user's code runs, so does fetching a weight from its module; see `wavelet._utils._torch.lookups`.
-3. The parts are made in the order in which they arrive. What the next forward has not used is updated at its end.
+1. Until a bucket is updated, a `Guard` makes any operator on its weights or their optimizer state wait for that.
+2. While the user's code runs, even the lookup ``module.weight`` waits; see `wavelet._utils._torch.lookups`.
+3. The buckets are updated in the order in which they arrive. What the next forward has not used is updated at its end.
 
 No decision depends on what has arrived yet, and waiting needs no action from another rank.
 """
@@ -30,7 +30,7 @@ from wavelet.waves.drains import draining
 
 
 class _Part(NamedTuple):
-    """The update of one bucket."""
+    """The update of one bucket: its gradient's all-gather, its optimizer step, and the guard on what that writes."""
 
     transfer: Transfer
     step: PartialStep
@@ -38,12 +38,12 @@ class _Part(NamedTuple):
 
 
 class DeferredUpdate:
-    """The parts of an engine's last update that have not been made yet. It is true while there are any.
+    """The parts of an engine's last update that have not been applied yet. It is true while there are any.
 
     The guarded tensors keep this object alive, so they get their update even if the engine has been dropped.
 
     Args:
-        on_failure: Called with the error if a part cannot be made, after which the training must not go on.
+        on_failure: Called with the error if a part cannot be applied, after which the training must not go on.
     """
 
     def __init__(self, on_failure: Callable[[BaseException], None]) -> None:
@@ -58,18 +58,22 @@ class DeferredUpdate:
         return bool(self._parts)
 
     def begin(self, transfers: Sequence[Transfer], steps: Sequence[PartialStep]) -> None:
-        """Withhold the tensors of each step, which can run once its transfer has ended."""
+        """Guard the tensors that each bucket's optimizer step will write. A step can run once its transfer has ended.
+
+        The tensors' version counters advance now. If they advanced during the next forward, its verification would
+        conclude that the loss had written to the weights.
+        """
         assert not self._parts
         for position in range(len(self._guards), len(steps)):
             self._guards.append(Guard(partial(self._finish_through, position), marker=AwaitsUpdate))
         with self._lock:
             for part in map(_Part, transfers, steps, self._guards):
-                increment_version(part.step.written)  # now, so that nothing takes the step for a write of the loss
+                increment_version(part.step.written)
                 part.guard.raise_(part.step.written)
                 self._parts.append(part)
 
     def finish(self) -> None:
-        """Make all remaining parts."""
+        """Apply all remaining parts."""
         self._finish_while(self.__bool__)
 
     wait_until_idle = finish  # a forked process would wait for a transfer that only its parent receives

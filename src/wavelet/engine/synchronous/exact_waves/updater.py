@@ -36,8 +36,12 @@ class OverlappingUpdater(Updater):
 
     The ranks send the same messages and compute the same bits whether or not they can leave their step for later.
 
+    Args:
+        exchange: The all-reduce, which runs as a reduce-scatter and a later all-gather.
+        ranks: Moves the gradients between ``.grad`` and the exchange.
+
     Attributes:
-        pending: The parts of the last update that have not been made.
+        pending: The parts of the last update that have not been applied.
         status: Whether updates overlap the next forward, as ``explain()`` shows it.
     """
 

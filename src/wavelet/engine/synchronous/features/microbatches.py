@@ -17,7 +17,14 @@ from wavelet.waves.schedules import Schedule
 
 
 class Microbatches(AttemptFeature):
-    """Each microbatch of a split has a forward of its own, which is verified unless the user has forced the split."""
+    """Each microbatch of a split has a forward of its own, which is verified unless the user has forced the split.
+
+    `AttemptFeature` documents the methods.
+
+    Args:
+        split: The batch's microbatches. Its ``verdict`` is the record of the gradient check that has allowed them, or
+            None if the user has forced them.
+    """
 
     name = Feature.SPLIT
     splits = True

@@ -23,6 +23,11 @@ class RewrittenOperators(AttemptFeature):
     """Runs the forward under a `FastPath`.
 
     Skipping is always verified. Kernels without skipping are verified only under DDP or FSDP2, or in an evaluation.
+
+    Attributes:
+        path: Rewrites the operators of this attempt. Its ``parts`` are the optimizations that are on, and its
+            ``verdict`` keeps what is learned about them for later batches of this kind.
+        ledger: Records which parts this attempt has used, and its first failure.
     """
 
     name = Feature.TOKENS

@@ -93,6 +93,10 @@ def _placement_of(
 class Assembly:
     """Puts the results of microbatches together. Its methods raise `Mismatch` if they do not fit.
 
+    Args:
+        call: The module's call on the whole batch, with its arguments and their padding.
+        placements: The result of `learn_placements` in the check.
+
     Attributes:
         leaves: The leaves of the whole call's result.
         made: Whether each tensor that the module has created requires a gradient, by its leaf index.

@@ -51,7 +51,12 @@ def audit_pair(
     schedule: Schedule,
     tolerance: float,
 ) -> None:
-    """Raise `Refused` unless two batches give the same results under ``schedule`` as they do in sequence."""
+    """Raise `Refused` unless two batches give the same results under ``schedule`` as they do in sequence.
+
+    Args:
+        streams: The CUDA streams of the overlapped run. They do nothing on a CPU.
+        pair: Two consecutive batches, each with its chosen features and its gradient's factor.
+    """
     in_turn = (action._replace(wave=None, after=()) for action in schedule.actions if action.kind != "weights")
     wanted = _outcomes(workspace, device, Streams(), pair, replace(schedule, waves=1, actions=tuple(in_turn)))
     if not all(outcome.is_finite for outcome in wanted):

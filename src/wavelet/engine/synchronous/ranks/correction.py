@@ -34,6 +34,10 @@ class LocalPeers(Peers):
 class Correction:
     """Cancels the gradient that a failed attempt has already sent, by computing its negative into ``.grad``.
 
+    Args:
+        failed: The attempt that has sent the wrong gradient. The constructor runs it again with the opposite sign.
+        refusal: The reason why that attempt has failed, for a warning.
+
     Attributes:
         request: The gradient request for the next attempt, which adds the right gradient.
     """

@@ -31,6 +31,10 @@ class RankSync(ExchangeRuntime):
 
     Every update belongs to the last wave, as it does in saved states.
 
+    Args:
+        bounded: Whether there is a memory budget, under which nothing is sent before the backward has succeeded.
+        corrects: Whether a rank may send a correction for a gradient that it has sent and then found wrong.
+
     Attributes:
         pending: What is left of the last update, if updates may overlap the next forward.
     """

@@ -101,7 +101,11 @@ class _Mode(Enum):
 
 
 class ShardedPeers(Peers):
-    """Makes the ranks of an FSDP2 model agree on how one batch runs, and on whether to repeat it."""
+    """Makes the ranks of an FSDP2 model agree on how one batch runs, and on whether to repeat it.
+
+    The ``runner`` calls these hooks around its attempts at the batch in ``context``, in the order that `Peers`
+    documents. Their ``retry`` holds the features that this rank has given up for the batch.
+    """
 
     def __init__(
         self, sharding: Sharding, runner: Runner, context: BatchContext, on_begin: Callable[[], None] | None

@@ -23,7 +23,13 @@ from wavelet.exchange import Share
 
 
 class BackwardCalls:
-    """Implements ``backward`` and ``backward_many``. ``begin_update(n)`` tells the ranks of an update of n batches."""
+    """Implements ``backward`` and ``backward_many``.
+
+    Args:
+        core: The engine's shared components, such as the runner that computes each batch's gradient.
+        many: Runs a list of batches, and overlaps those that can overlap.
+        begin_update: Announces an update to the other ranks, given its number of batches.
+    """
 
     def __init__(self, core: EngineCore, many: ManyBatches, begin_update: Callable[[int], None]) -> None:
         self._core = core

@@ -25,7 +25,14 @@ from wavelet.exchange import ExchangeError
 
 
 class StepCalls:
-    """Implements ``step`` and ``step_many``. Between calls the gradient sum is in ``accumulated``, not in ``.grad``."""
+    """Implements ``step`` and ``step_many``. Between calls the gradient sum is in ``accumulated``, not in ``.grad``.
+
+    Args:
+        core: The engine's shared components, such as the runner that computes each batch's gradient and the updater
+            that steps the optimizer.
+        many: Runs a list of batches, and overlaps those that can overlap.
+        scheduling: Steps the learning-rate scheduler, if there is one.
+    """
 
     def __init__(self, core: EngineCore, many: ManyBatches, scheduling: Scheduling, waves: int) -> None:
         self._core = core

@@ -26,6 +26,10 @@ if TYPE_CHECKING:
 class Updater:
     """Updates the weights from the accumulated gradient.
 
+    Args:
+        ranks: Sums ``.grad`` over the ranks through the ``exchange``. It is None if the engine sends nothing itself, as
+            on a single rank or under DDP or FSDP.
+
     Attributes:
         scale: The loss scale, or None without an enabled GradScaler.
     """
