@@ -28,7 +28,10 @@ def is_batch_read_by(hook: str, module: Any) -> bool:
 
 @contextmanager
 def noticing_edits(batch: Any, guard: EffectGuard) -> Iterator[None]:
-    """Surround a call of the step, and tell the guard if the step adds, removes, replaces or writes to a batch item."""
+    """Surround a call of the step, and tell the guard if the step adds, removes, replaces or writes to a batch item.
+
+    The guard then stops a call that might be repeated, and makes this batch and all later batches run plainly.
+    """
     before = _items_of(batch)
     yield
     if _identities(_items_of(batch)) != _identities(before):

@@ -40,7 +40,12 @@ class Computed(NamedTuple):
 
 
 class RecordedBatch:
-    """Computes the loss for each of an engine's calls on the batch ``whole``, and logs once afterwards."""
+    """Computes the loss for each of an engine's calls on the batch ``whole``, and logs once afterwards.
+
+    Args:
+        runtime: The engine's runtime, which tells whether a call is real or belongs to a check or an audit.
+        compute: Runs the framework's step on the given samples, and notes the step's logging in the given `Recording`.
+    """
 
     def __init__(self, runtime: Runtime, whole: Any, compute: Compute) -> None:
         self._runtime = runtime

@@ -1,4 +1,4 @@
-"""Lightning's steps for validation, testing and prediction."""
+"""Runs Lightning's validation, test and prediction steps with fast kernels and without work on padding."""
 
 from __future__ import annotations
 
@@ -19,7 +19,14 @@ _STATELESS_PRECISIONS = frozenset({"Precision", "MixedPrecision", "HalfPrecision
 
 
 def evaluation_step(strategy: Any, stage: str, plain_step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Return what the strategy's ``plain_step`` returns in the stage "validation", "test" or "predict"."""
+    """Return what the strategy's ``plain_step`` returns in the stage "validation", "test" or "predict".
+
+    Args:
+        strategy: Wavelet's Lightning strategy. It holds the options, and keeps the results of checks between batches.
+        plain_step: Lightning's own method for the stage. Checks and audits may call the method several times for one
+            batch, but ``self.log`` takes effect once. With ``fast_evaluation=False``, or if `_obstacle` gives a reason,
+            the method is called once and unchanged.
+    """
     if not strategy._has_fast_evaluation:
         return plain_step(*args, **kwargs)
     module = strategy.lightning_module

@@ -39,6 +39,13 @@ class LightningSteps:
     2. The last update's gradients are freed before the step, unless the step or the zeroing may read them.
     3. If a hook may change the loss before its backward, each batch's gradient is kept aside. The backward then scales
        it, and the ranks synchronize only afterwards.
+
+    Args:
+        module: The LightningModule.
+        options: The keyword arguments of `wavelet.Wavelet`.
+        is_overridden: Lightning's function that tells whether a module or callback overrides the named hook.
+        stack: The caller closes this stack when training ends, which removes the hooks.
+        is_unedited: Whether the launcher has turned Wavelet on, so that the step's side effects must not repeat.
     """
 
     def __init__(

@@ -30,7 +30,13 @@ _BESIDE_THE_TOOLS = (
     "apart",
     "exchange",
 )
-"""The keys that a synchronous engine needs besides the weights and the optimizer state, which the framework saves."""
+"""The keys that a synchronous engine needs besides the weights and the optimizer state, which the framework saves.
+
+"in_place" holds the results of checks, audits and memory measurements, "random" the state of the random generators, and
+"num_steps" the number of batches. "strategy", "ranks" and "exchange" are the exchange's description, number of ranks
+and state. "alike" tells whether all ranks make the same update, and "apart" whether the state was saved between two
+synchronizations.
+"""
 
 
 class Run:
@@ -83,7 +89,8 @@ class Run:
     def _add_state(self, optimizer: Optimizer, state: dict[str, Any]) -> dict[str, Any] | None:
         if optimizer is not self.optimizer or self._is_saving:  # the replicas' optimizers have the same hooks
             return None
-        if not self.engine.waves:  # Accelerate asks before the first batch, by which ``waves="auto"`` decides
+        # With ``waves="auto"`` the number is 0 until the first batch, and Accelerate calls state_dict() before that.
+        if not self.engine.waves:
             return None
         own = self._live_state()
         if not own["num_batches"]:

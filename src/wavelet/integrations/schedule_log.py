@@ -16,7 +16,7 @@ if TYPE_CHECKING:  # the launcher imports this file before the script imports to
 logger = logging.getLogger("wavelet")
 
 NUM_BATCHES_TO_REPEAT = 20
-"""How long an earlier schedule must be back before it is logged again, so that alternating ones fill no log."""
+"""A schedule is logged again only after this many batches in a row, so alternating schedules do not fill the log."""
 
 
 class ScheduleLog:
@@ -60,7 +60,10 @@ class ScheduleLog:
 
 
 def _kind(schedule: Schedule) -> Hashable:
-    """Return a key for comparing schedules. It omits shares, errors and audits, which vary from batch to batch."""
+    """Return a key for comparing schedules.
+
+    The key ignores what varies from batch to batch: the fraction of work saved and the numbers in the reason's text.
+    """
     return schedule.name, schedule.microbatches, schedule.waves, schedule.trimmed, NUMBER.sub("", schedule.reason)
 
 

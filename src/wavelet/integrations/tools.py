@@ -45,7 +45,10 @@ def rule_of(options: Mapping[str, Any]) -> str:
 
 
 def refuse_asynchronous(options: Mapping[str, Any], optimizer: Optimizer | None, used: Mapping[str, Any]) -> None:
-    """Raise a ValueError that names the first feature in use which an asynchronous rule cannot honour."""
+    """Raise a ValueError that names the first feature in use which an asynchronous rule cannot honour.
+
+    ``used`` maps the description of each unsupported feature of the framework to whether the feature is in use.
+    """
     used = {**used, "microbatches= inside a trainer": options.get("microbatches") not in (None, "auto", 1)}
     for feature, is_used in {**used, "a schedule-free optimizer": hasattr(optimizer, "train")}.items():
         if is_used:

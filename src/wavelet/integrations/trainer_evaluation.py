@@ -1,4 +1,7 @@
-"""The Trainer's ``prediction_step``, through which both ``evaluate`` and ``predict`` run each batch."""
+"""Runs the Trainer's ``prediction_step`` with fast kernels and without work on padding.
+
+Both ``evaluate`` and ``predict`` run each batch through that method.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,13 @@ from wavelet.integrations.trainer_steps import is_defined_in, user_code
 def prediction_step(
     trainer: Any, plain_step: Callable[..., Any], model: nn.Module, inputs: Any, /, *args: Any, **kwargs: Any
 ) -> Any:
-    """Return what ``plain_step(model, inputs, *args, **kwargs)`` returns."""
+    """Return what ``plain_step(model, inputs, *args, **kwargs)`` returns.
+
+    Args:
+        trainer: A Trainer with `WaveletMixin`. It holds the options, and keeps the results of checks between batches.
+        plain_step: The Trainer's own ``prediction_step``. Checks and audits may call the method several times for one
+            batch. If `_obstacle` gives a reason, the method is called once and unchanged.
+    """
     options = trainer._wavelet_options
     if trl.has_pairs(trainer):
         options = {"split": trl.split_pairs, **options}

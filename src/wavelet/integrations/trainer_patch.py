@@ -11,7 +11,12 @@ from wavelet.integrations.launcher.wrapping import FrameworkPatch
 class TrainerPatch(FrameworkPatch):
     """What `patch_trainers` returns. The end of a ``with`` block calls `undo`.
 
-    It is the launcher's patch for the Trainer alone, under the rules for a program that asks for Wavelet itself.
+    This is the launcher's patch for the Trainer alone. Since the program asks for Wavelet itself, an unsupported setup
+    gives a warning or an error, and the side effects of a step are not guarded against repetition.
+
+    Args:
+        mixin: `WaveletMixin`, the class whose methods make a Trainer use an engine.
+        options: The keyword arguments of `wavelet.Wavelet`.
     """
 
     def __init__(self, mixin: type, options: dict[str, Any]) -> None:

@@ -114,6 +114,11 @@ class TrainerSteps:
 
     Where the batches of an update may overlap, all steps but the last only collect their batch and report a loss of
     zero. The last step runs all the batches, and reports what they add to the log.
+
+    Args:
+        trainer: A Trainer with `WaveletMixin`.
+        options: The keyword arguments of `wavelet.Wavelet`.
+        buffers: Broadcasts the model's buffers to all ranks whenever DistributedDataParallel would.
     """
 
     def __init__(

@@ -30,6 +30,12 @@ from wavelet.waves.loss import detached
 class AsynchronousLightningSteps(Tool):
     """Takes over the strategy's training step, backward and optimizer step.
 
+    The engine runs ``training_step`` for each wave's part of a batch, on a view of the LightningModule that has the
+    weights of that wave's replica.
+
+    Attributes:
+        words: The advice in the engine's error messages, in Lightning's terms.
+
     Raises:
         ValueError: The module or the Trainer asks for something that the update rule cannot do.
     """

@@ -1,4 +1,8 @@
-"""What a patch does to Lightning, under both of its names: a default strategy becomes Wavelet's while it runs."""
+"""The launcher's wrappers for Lightning, which replace a default strategy with Wavelet's while a trainer runs.
+
+Both ``lightning.pytorch`` and ``pytorch_lightning`` are wrapped. A wrapper gets the active ``patch``, which holds the
+engine's options, then Lightning's original function, and then the arguments of the call.
+"""
 
 from __future__ import annotations
 

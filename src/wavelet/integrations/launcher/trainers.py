@@ -1,4 +1,8 @@
-"""What a patch does to the Trainer of transformers, and so to every trainer that derives from it."""
+"""The launcher's wrappers for the Trainer of transformers, which make the Trainer and its subclasses use Wavelet.
+
+A wrapper gets the active ``patch``, which holds the engine's options, then the Trainer's original method, and then the
+arguments of the call.
+"""
 
 from __future__ import annotations
 

@@ -38,9 +38,9 @@ class Wrapper(NamedTuple):
 
 
 class FrameworkPatch:
-    """Is in force until `undo`, which the end of a ``with`` block calls. It replaces an earlier one of its class.
+    """Replaces functions of a framework with ``wrappers`` until `undo`, which the end of a ``with`` block calls.
 
-    Among patches of different classes, the latest one gets a trainer.
+    A new patch undoes an earlier patch of its class. Among patches of different classes, the latest handles a trainer.
 
     Attributes:
         options: The arguments for the engine.
