@@ -105,7 +105,7 @@ def test_the_demo_says_when_it_has_no_pretrained_model(monkeypatch, tmp_path, ca
 
 
 @pytest.mark.parametrize("name", ["masked", "contrastive", "preference", *suite.LONG])
-def test_the_jobs_with_other_losses_learn(name, monkeypatch):
+def test_the_jobs_with_other_losses_learn_and_are_saved(name, monkeypatch, capsys):
     Path("banking77-train.csv").write_text(Path("a.csv").read_text())
     rows = ({"question": text, "answer": label} for text, label in zip(TEXTS, LABELS, strict=True))
     Path("gsm8k-test.jsonl").write_text("\n".join(map(json.dumps, rows)))
@@ -123,3 +123,8 @@ def test_the_jobs_with_other_losses_learn(name, monkeypatch):
         job.optimizer.step()
         job.optimizer.zero_grad()
     assert losses[-1] < losses[0]
+
+    assert run(["train", name, "--data", ".", "--plain", "--steps", "1", "--output", "out"]) == 0
+    loaded = {}
+    exec(capsys.readouterr().out.partition("in Python:")[2], loaded)
+    assert loaded["model"].config.hidden_size == job.model.config.hidden_size

@@ -8,7 +8,7 @@ import json
 import os
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from wavelet.tools.cli.options import CommandError, is_pretrained, output_file
 from wavelet.tools.report.outputfile import OutputFile
@@ -44,11 +44,12 @@ class ModelOutput:
         path = _quoted(self.path)
         if self._file is not None:
             return "import torch", f"model.load_state_dict(torch.load({path}))"
-        pretrained = cast("PretrainedJob", job)
+        pretrained = _as_pretrained(job)
         if self._adapter_only:
             return _loading_adapter(pretrained, self.path)
         if pretrained.tokenizer is None and pretrained.image_processor is None:
-            kind = type(job.model).__name__
+            model: Any = job.model
+            kind = type(model.get_base_model() if hasattr(model, "peft_config") else model).__name__
             return f"from transformers import {kind}", f"model = {kind}.from_pretrained({path})"
         task, example = _pipeline_for(pretrained)
         return "from transformers import pipeline", f'print(pipeline("{task}", model={path})({example}))'
@@ -123,13 +124,20 @@ def _write_file(job: Job, file: OutputFile) -> None:
 
 def _write_folder(job: Job, folder: Path, adapter_only: bool) -> None:
     """Save what ``from_pretrained`` loads. Files in `folder` are replaced only once all new ones are complete."""
-    pretrained = cast("PretrainedJob", job)
+    pretrained = _as_pretrained(job)
     folder.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=folder, prefix=".saving-") as staging:
         save = pretrained.save_adapter if adapter_only else pretrained.save_pretrained
         save(Path(staging))
         for file in list(Path(staging).iterdir()):
             file.replace(folder / file.name)
+
+
+def _as_pretrained(job: Job) -> PretrainedJob:
+    """A named job with its own loss, such as ``masked``, is a plain `Job`, but its model is saved like any other."""
+    from wavelet.jobs.pretrained import PretrainedJob
+
+    return job if isinstance(job, PretrainedJob) else PretrainedJob(**vars(job))
 
 
 def _quoted(path: Path) -> str:
