@@ -197,7 +197,9 @@ def _about_tokens(samples: Sequence[Sample], tokenizer: Any, *, is_length_chosen
     limit = tokenizer.model_max_length
     lines = ["The first example, as the model sees it:", *part_lines(describe(samples[0], tokenizer))]
     if num_cut := sum(len(sample.tokens) == limit for sample in samples):
-        sentence = f"{num_cut:,} of {len(samples):,} texts reach {limit} tokens, and any more are cut off (--max-length)."
+        sentence = (
+            f"{num_cut:,} of {len(samples):,} texts reach {limit} tokens, and any more are cut off (--max-length)."
+        )
         if is_length_chosen:
             lines.append(sentence)
         else:

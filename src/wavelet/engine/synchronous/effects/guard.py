@@ -1,8 +1,8 @@
 """Keeps side effects to once per batch, in a loss that was not written to be called several times.
 
 1. A loss that reaches an iterator, or a file, connection or logger (see `outlets`), runs as in the plain loop from that
-batch on. 2. A call that may be repeated is stopped just before any effect that `noticing` sees. It is undone like any
-failed
+   batch on.
+2. A call that may be repeated is stopped just before any effect that `noticing` sees. It is undone like any failed
    attempt, and that batch and all later ones run as in the plain loop.
 3. Both also hold under a budget, which is then given up with a warning.
 4. Forward hooks count as a part of the loss, so the activations that one collects in an extra call are removed again.
