@@ -36,9 +36,7 @@ _TWO_HOSTS = "benchmarks/papers/two_hosts/run.py DATA"
 _FEWER_ROUNDS = f"{_TWO_HOSTS} --rounds 3 --unlimited-rounds 2"
 _MAIN_SYSTEMS = "neighbour computing default default-2 predicted"
 _ALL_SYSTEMS = f"{_MAIN_SYSTEMS} no-kernels hook"
-_EXACT_WAVES = (
-    f"{_TWO_HOSTS} --json benchmarks/papers/two_hosts/exact.json --systems default exact default-2 exact-2 ddp-bf16"
-)
+_EXACT_WAVES = f"{_TWO_HOSTS} --json benchmarks/papers/two_hosts/exact.json --systems default exact ddp-bf16"
 _RELATED = "benchmarks/papers/related/run.py DATA --cases"
 SECTIONS = {
     "text-classifiers": f"{_TEXT} minilm multilingual distilbert distilbert-unpadded",
@@ -109,7 +107,12 @@ SECTIONS = {
         f"two_hosts-{model}": f"{_FEWER_ROUNDS} --systems {_MAIN_SYSTEMS} --models {model}"
         for model in ("resnet-101", "vgg-19-bn", "bert")
     },
-    "two_hosts-exact-resnet-50": f"{_EXACT_WAVES} neighbour computing --models resnet-50",
+    "two_hosts-exact-resnet-50": f"{_EXACT_WAVES} default-2 exact-2 neighbour computing --models resnet-50",
+    "two_hosts-exact-minilm": f"{_EXACT_WAVES} --models minilm",
+    **{
+        f"two_hosts-exact-{model}": f"{_EXACT_WAVES} exact-2 --rounds 3 --unlimited-rounds 0 --models {model}"
+        for model in ("resnet-101", "vgg-16", "vgg-19-bn", "bert")
+    },
     "two_hosts-simulated": "benchmarks/papers/two_hosts/simulate.py",
     "valley-margins": "benchmarks/papers/valley/run.py",
     "valley-readings": "benchmarks/papers/valley/readings.py DATA",
@@ -126,12 +129,14 @@ SECTIONS = {
         "--learning-rate 2e-4 --steps 60 --rounds 2 --json benchmarks/papers/asynchronous/results.json --force"
     ),
     "models": "benchmarks/speed/models/run.py --rounds 8 --json benchmarks/speed/models/results.json",
+    "learning_rates": "benchmarks/speed/learning_rates/run.py DATA",
     "gpu": "benchmarks/speed/gpu/run.py",
 }
 """Python's arguments for each section. A section should take at most about ten minutes on two cores."""
 EXTRA_PACKAGES = dict.fromkeys(("trainers-qlora", "start-qlora"), Path(sys.prefix, "quantized"))
 """The Makefile installs bitsandbytes apart, since peft would import it in every other section too."""
-NEEDED_PACKAGES = dict.fromkeys(("paper-data", "paper-model", "two_hosts-vgg-16", "two_hosts-vgg-19-bn"), "torchvision")
+_VGGS_ON_TWO_HOSTS = [name for name in SECTIONS if name.startswith("two_hosts") and "vgg" in name]
+NEEDED_PACKAGES = dict.fromkeys(("paper-data", "paper-model", *_VGGS_ON_TWO_HOSTS), "torchvision")
 NEEDED_PACKAGES["images-light"] = "ultralytics"  # which needs torchvision
 """Without its package, such a section would leave out some models, and replace the stored result with a part of it."""
 

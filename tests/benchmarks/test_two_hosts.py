@@ -78,11 +78,11 @@ def test_only_a_simulated_host_has_an_adjustable_link(monkeypatch):
 
 def test_the_manual_has_the_stored_speeds_of_exact_waves():
     page = (ROOT / "docs" / "paper.md").read_text(encoding="utf-8").partition("\n## Exact waves")[2]
-    columns = "ddp-bf16", "default", "exact", "ddp-2", "default-2", "exact-2", "neighbour"
+    columns = "ddp-bf16", "default", "exact", "exact-2"
     cases = harness.read_cases(ROOT / "benchmarks" / "papers" / "two_hosts" / "exact.json")
     assert cases
     for case in cases.values():
-        for name in tables.LINKS:
+        for name in (link for link in tables.LINKS if tables.seconds_of(case, link, "ddp")):
             speeds = " | ".join(tables.spread(tables.speed_of(case, name, system)) for system in columns)
             start = f"| {case['title'].partition(',')[0]}, "
             assert any(line.startswith(start) and line.endswith(f"{speeds} |") for line in page.splitlines())

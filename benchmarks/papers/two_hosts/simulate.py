@@ -61,7 +61,9 @@ def simulate(case: Case, link: str, system: str, num_ranks: int) -> float:
 
 
 def rows_of(case: Case, link: str) -> list[list[str]]:
-    """Return a row for each system that was measured over the link."""
+    """Return a row for each system that was measured over the link. The simulator needs the system "computing"."""
+    if "computing" not in case["workloads"]:
+        return []
     measured = {system: fmean(seconds) for system in SYSTEMS if (seconds := seconds_of(case, link, system))}
     larger = {system: [simulate(case, link, system, count) for count in MORE_RANKS] for system in measured}
     rows = []
