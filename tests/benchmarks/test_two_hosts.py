@@ -82,7 +82,7 @@ def test_the_manual_has_the_stored_speeds_of_exact_waves():
     cases = harness.read_cases(ROOT / "benchmarks" / "papers" / "two_hosts" / "exact.json")
     assert cases
     for case in cases.values():
-        for name in (link for link in tables.LINKS if tables.seconds_of(case, link, "ddp")):
+        for name in (name for name in tables.LINKS if tables.seconds_of(case, name, "ddp")):
             speeds = " | ".join(tables.spread(tables.speed_of(case, name, system)) for system in columns)
             start = f"| {case['title'].partition(',')[0]}, "
             assert any(line.startswith(start) and line.endswith(f"{speeds} |") for line in page.splitlines())

@@ -1,4 +1,4 @@
-"""Accumulates, averages, unscales and checks lists of gradients, in which some may be missing."""
+"""Accumulates, averages, scales and checks lists of gradients, in which some may be missing."""
 
 from __future__ import annotations
 

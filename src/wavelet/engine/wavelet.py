@@ -63,7 +63,7 @@ class Wavelet:
         update: The update rule. None takes the rule of a plan or a loaded state, and otherwise means ``"synchronous"``.
             The asynchronous rules train one replica per wave: ``"predicted"`` (waves continue from a prediction of the
             next weights), ``"neighbour"`` (the paper's rule: each wave steps with the mean of the last ``waves``
-            gradients) and ``"delayed"``.
+            gradients) and ``"delayed"`` (each gradient is computed at weights that are ``waves - 1`` updates old).
         accumulate: The number of batches per update in `step`, which takes the mean over all their samples.
         microbatches: The number of microbatches per batch, or ``"auto"``, which is the default unless ``waves=1``. A
             number splits even if the gradient check fails, with a warning; 1 keeps batches whole. Under an asynchronous
@@ -323,7 +323,7 @@ class Wavelet:
 
     @property
     def checking(self) -> bool:
-        """True while the loss function runs only for a gradient check or a memory measurement; skip logging then."""
+        """True while the loss function runs only for a check, an audit or a memory measurement; skip logging then."""
         return self.runtime.checking
 
     @property

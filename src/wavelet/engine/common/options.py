@@ -172,7 +172,7 @@ class Tuning:
 def number_of_microbatches(
     microbatches: int | Literal["auto"] | None, *, divide: bool, is_plain: bool, bounded: bool
 ) -> int | Literal["auto"]:
-    """Return how many microbatches an engine's arguments ask for. A result of 1 also implies bitwise equal results."""
+    """Return how many microbatches an engine's arguments ask for."""
     if not divide:
         return 1
     if microbatches is not None:

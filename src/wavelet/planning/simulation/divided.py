@@ -117,6 +117,8 @@ def rates(layers: Layers, cluster: Cluster, num_stages: int) -> dict[str, float]
         seconds += max(side_by_side.all_reduce_seconds(stage.size) for stage in stages)
         found[name] = layers.samples * num_ranks / seconds
     computing = sum(layers.forward) + sum(layers.backward) + layers.update / num_ranks
+    # An all-gather or a reduce-scatter of the whole model is half an all-reduce. FSDP2 gathers for the forward, gathers
+    # again for the backward unless the weights stay gathered, and reduce-scatters the gradient.
     once = sum(map(cluster.all_reduce_seconds, layers.bytes)) / 2
     for name, times in (("FSDP2", 3), ("FSDP2, weights stay", 2)):
         found[name] = layers.samples * num_ranks / (computing + times * once)
@@ -133,6 +135,8 @@ def rates(layers: Layers, cluster: Cluster, num_stages: int) -> dict[str, float]
 def sharded_seconds(layers: Layers, cluster: Cluster, schedule: Schedule) -> float:
     """Return the duration of a batch under FSDP2. Consecutive actions in a module share its collectives.
 
+    The schedule's ``actions`` are the forwards and backwards of microbatches, each in one module or in the whole model.
+    With microbatches inside modules, a first pass of forwards alone precedes the backwards, with one forward for each.
     The modules of the schedule, or its whole model, take equal parts of the layers' time and bytes.
     """
     once, forward, backward = sum(map(cluster.all_reduce_seconds, layers.bytes)) / 2, layers.forward, layers.backward

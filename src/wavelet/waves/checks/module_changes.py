@@ -112,10 +112,11 @@ class ModuleChanges:
         """Yield what has changed.
 
         Args:
-            by_value: Whether to look at the parameters too, and compare the values of the copied tensors.
+            by_value: Whether to include the parameters, and to compare the tensors of which the snapshots hold copies,
+                such as small buffers, element by element. False makes only the cheap tests, such as of versions.
             waits: False leaves the values on a GPU to `changed_on_gpu`, so that the host does not wait.
-            strictly: False looks only at the buffers of the modules that were added later. A loss that updates a
-                metric only outside the check means to do so for each microbatch.
+            strictly: False ignores changes, other than those of buffers, in the modules that were first seen during the
+                forward. An example is a metric that the loss updates only if ``engine.checking`` is false.
         """
         for index, snapshot in enumerate(self._snapshots):
             counts_attributes = strictly or index < self._num_known

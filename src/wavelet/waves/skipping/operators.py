@@ -76,8 +76,8 @@ class Skipping(TokenWise):
 
     Args:
         ledger: The attempt's ledger, which says which parts may be used and records failures.
-        padding: The batch's padding; None to pack and compute every token.
-        uses: Records what the forward does with each padding.
+        padding: The batch's padding; None to pack and compute every token, which measures the worst case of memory.
+        uses: Names each call of a layer and the padding by which it skips, so that a new combination gets an audit.
         early: The ids of the weights whose layers are known to need all real tokens.
     """
 
@@ -123,7 +123,10 @@ class Skipping(TokenWise):
         super().adopt(tensor, self._uses.allowed(layout))
 
     def apply(self, call: Callable[..., Any], function: type, args: Any, kwargs: Any) -> Any:
-        """Apply a custom function, which skips tokens if it looks like a quantized layer or a fused head."""
+        """Apply a custom function, which skips tokens if it looks like a quantized layer or a fused head.
+
+        ``function`` is the subclass of ``torch.autograd.Function``, and ``call`` runs torch's own ``apply`` for it.
+        """
         if has_packed_weight(args):
             return self._quantized_layer(partial(super().apply, call, function), args, kwargs)
         may_postpone = FUSED_HEADS in self.ledger.parts and self._scope is self._root and self._is_in_reach()

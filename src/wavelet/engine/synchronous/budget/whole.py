@@ -1,7 +1,10 @@
-"""The memory of a batch whose loss stays whole, with or without microbatches inside the model.
+"""Finds the memory of a batch whose loss must see all samples at once, as a contrastive loss must.
 
-The loss's part may grow with the square of the samples, and gathered weights do not grow at all. So it is not bounded
-from fewer samples, but measured at the batch's own size. That is cheap, since the modules only imitate their outputs.
+Modules of the model, such as an encoder, may still run such a batch in microbatches, which ``is_inside`` turns on.
+
+The loss's memory may grow with the square of the samples, and weights that FSDP gathers do not grow at all. So a batch
+is measured at its own size, unless fewer samples show that it is far below or above the budget. That is cheap, since
+during a measurement those modules return outputs of the right size without computing all of their microbatches.
 """
 
 from __future__ import annotations

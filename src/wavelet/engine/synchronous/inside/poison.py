@@ -1,7 +1,7 @@
-"""Finding out whether one sample of a call can reach the outputs of the others, whatever the values are for now.
+"""Puts NaN into one sample to find out whether a module mixes samples, in which case it must not run in microbatches.
 
-A NaN survives a factor of zero. So it shows mixup on a step whose weight is one, and a product with a mask of groups
-in which no two of the checked samples happen to meet.
+A NaN survives a factor of zero. So it also shows mixing that has no effect in this batch, such as mixup whose
+coefficient happens to be one.
 
 For example, the first of four texts gets embeddings of NaN. After ``1.0 * x + 0.0 * x.flip(0)`` the last has them too.
 """
@@ -24,9 +24,13 @@ from wavelet.waves.refusal import Refused
 
 
 def reaches_other_samples(call: ModuleCall, indexes: Collection[int]) -> bool:
-    """Whether NaN in the first sample reaches another one's row of the outputs with these ``indexes``.
+    """Whether NaN in the first sample reaches another sample's outputs.
 
-    Those must have no NaN otherwise. On a GPU the answer is no, since a kernel's assertion on NaN ends the process.
+    On a GPU the answer is no, since a kernel's assertion on NaN ends the process.
+
+    Args:
+        call: A recorded call of the module, which can be repeated. Its ``with_rows`` names the batched arguments.
+        indexes: The positions of the outputs to examine, in the flattened result. They must have no NaN otherwise.
     """
     with_rows = {name: call.tensors[name] for name in call.with_rows}
     if not all(tensor.is_cpu for tensor in with_rows.values()):
