@@ -9,6 +9,7 @@ import torch
 from torch import nn
 
 from wavelet.jobs.hub import from_pretrained
+from wavelet.jobs.job import kept_random_state
 from wavelet.jobs.pixels import pixels_of
 
 _TRIAL_SIZES = (96, 64), (64, 128)
@@ -69,6 +70,19 @@ def fitted_to(model: nn.Module, shape: tuple[int, ...]) -> nn.Module:
     except (ValueError, RuntimeError, AssertionError) as error:
         cause = str(error).strip().partition("\n")[0]
         raise ValueError(f"The model does not take this --image-size ({cause}): give another, or none.") from error
+
+
+@torch.no_grad()
+def trains_on_one_image(model: nn.Module, shape: tuple[int, ...]) -> bool:
+    """Return False if a batch of one image would leave a BatchNorm with a single value per channel."""
+    if not any(isinstance(module, nn.BatchNorm1d | nn.BatchNorm2d) for module in model.modules()):
+        return True
+    try:
+        with kept_random_state():
+            copy.deepcopy(model)(pixel_values=torch.zeros(1, *shape))  # the copy takes the running statistics' update
+    except ValueError:
+        return False
+    return True
 
 
 @torch.no_grad()

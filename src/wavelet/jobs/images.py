@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, Dataset, DistributedSampler
 from wavelet.jobs.batches import num_ranks, own_rank
 from wavelet.jobs.data.image_files import ImageSource
 from wavelet.jobs.datafile import Examples
-from wavelet.jobs.image_size import common_shape, fitted_to, load_processor
+from wavelet.jobs.image_size import common_shape, fitted_to, load_processor, trains_on_one_image
 from wavelet.jobs.learning_rate import DefaultRates
 from wavelet.jobs.pixels import PixelReader
 from wavelet.jobs.pretrained import (
@@ -91,11 +91,16 @@ def image_job(
     rate = _RATE_WITH_BATCH_NORM if has_batch_norm else _RATE_WITHOUT
     size = min(batch_size or default_batch_size("classification", takes_images=True), len(samples))
     training = LabelledImages(samples, reader)
+    sampler: DistributedSampler[int] = DistributedSampler(training, num_ranks(), own_rank(), seed=seed)
+    notes = [f"The model's image processor gives each image {width} × {height} pixels."]
+    drops_last = len(sampler) > size and len(sampler) % size == 1 and not trains_on_one_image(model, shape)
+    if drops_last:
+        notes.append("Each epoch leaves out one random image, since BatchNorm cannot train on a last batch of one.")
     return PretrainedJob(
         model,
         adamw(model, settings, default_rate=_ONE_RATE),
         classification_loss,
-        DataLoader(training, size, sampler=DistributedSampler(training, num_ranks(), own_rank(), seed=seed)),
+        DataLoader(training, size, sampler=sampler, drop_last=drops_last),
         validation=DataLoader(LabelledImages(validation, reader), size) if validation else None,
         metric=accuracy,
         clip_grad_norm=1.0,
@@ -106,7 +111,7 @@ def image_job(
         reading=ReadingRecord.of(data, settings),
         default_rates=DefaultRates(rate, _HEAD_RATE, head),
         summary=data.summary(),
-        tokenized=[f"The model's image processor gives each image {width} × {height} pixels."],
+        tokenized=notes,
     )
 
 

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from wavelet._utils.text.tables import significant
 from wavelet.engine.common.options import Tuning
 from wavelet.engine.synchronous.evaluation.runtime import EvaluationRuntime
 from wavelet.jobs.confusions import ConfusionMatrix
@@ -32,6 +33,10 @@ class Metrics(NamedTuple):
     def numbers(self) -> dict[str, float | None]:
         """Return the metrics under their keys in the commands' JSON."""
         return {"loss": self.loss, "accuracy": self.accuracy, "macro_f1": self.macro_f1}
+
+    def __str__(self) -> str:
+        named = {"loss": self.loss, "accuracy": self.accuracy, "macro F1": self.macro_f1}
+        return ", ".join(f"{name} {significant(value)}" for name, value in named.items() if value is not None)
 
 
 class Validator:

@@ -7,6 +7,7 @@ later command that evaluates the model or predicts with it.
 from __future__ import annotations
 
 import json
+import zlib
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,10 @@ from wavelet.jobs.settings import FineTuning, TrainingData
 
 READING_FILE = "wavelet_data.json"
 READING_VERSION = 1
+_NUM_CHECKSUMS = 256
+"""A sample of this size shows whether other data overlaps with the run's data, and keeps the record small."""
+_MIN_OVERLAP = 0.1
+"""Many public test sets repeat a few training examples, which hardly changes a score."""
 _OPTIONS_BY_ROLE = {
     "text": ("text", "prompt", "image", "text_column"),
     "pair": ("pair", "pair_column"),
@@ -49,6 +54,7 @@ class ReadingRecord:
         fingerprint: The `TrainingData.fingerprint` of the run.
         has_validation: Whether the run had validation data. Otherwise it held out a part of its examples.
         batch_size: The number of examples in a batch of the run.
+        checksums: The smallest checksums of the inputs in the run's ``--data``, which are a random sample of them.
     """
 
     task: str
@@ -63,6 +69,7 @@ class ReadingRecord:
     fingerprint: str | None = None
     has_validation: bool = False
     batch_size: int | None = None
+    checksums: list[int] = field(default_factory=list)
 
     @classmethod
     def of(cls, data: TrainingData, settings: FineTuning, max_length: int | None = None) -> ReadingRecord:
@@ -80,6 +87,7 @@ class ReadingRecord:
             max_length=max_length,
             fingerprint=data.fingerprint(),
             has_validation=data.validation is not None,
+            checksums=sorted(_checksums_of(examples))[:_NUM_CHECKSUMS],
         )
 
     @classmethod
@@ -119,6 +127,13 @@ class ReadingRecord:
         """Whether these are the examples of the run's ``--data``, including any part that it held out."""
         return self.fingerprint == TrainingData(examples, examples if self.has_validation else None).fingerprint()
 
+    def overlaps(self, examples: Examples) -> bool:
+        """Estimate whether a considerable part of these examples was in the run's ``--data``."""
+        sample = _checksums_of(examples)
+        if len(self.checksums) == _NUM_CHECKSUMS:  # nothing is known about larger checksums
+            sample = {checksum for checksum in sample if checksum <= self.checksums[-1]}
+        return len(sample.intersection(self.checksums)) > _MIN_OVERLAP * len(sample)
+
     def applied_to(self, given: FineTuning) -> FineTuning:
         """Return `given` with the recorded options, except where it has its own for the same purpose."""
         options = dict(self.options)
@@ -131,6 +146,11 @@ class ReadingRecord:
         used = {normalize(name.strip("{}")) for name in own_roles.values()}
         options["ignore_column"] = [name for name in options.get("ignore_column", ()) if normalize(name) not in used]
         return replace(given, **{name: value for name, value in options.items() if getattr(given, name) is None})
+
+
+def _checksums_of(examples: Examples) -> set[int]:
+    parts: list[Any] = [part for part in (examples.checksums or examples.texts, examples.pairs, examples.chats) if part]
+    return {zlib.crc32(json.dumps(inputs).encode()) for inputs in zip(*parts, strict=True)}
 
 
 def roles_named_by(settings: FineTuning) -> dict[str, str]:

@@ -51,7 +51,8 @@ def inferred_record(source: str) -> ReadingRecord:
     architecture = next(iter(config.architectures or ()), "")
     if architecture.endswith(("ForCausalLM", "LMHeadModel")):
         return ReadingRecord("lm")
-    takes_images = "ForImageClassification" in architecture
+    is_timm_classifier = config.model_type == "timm_wrapper" and config.num_labels > 0  # timm names no architecture
+    takes_images = "ForImageClassification" in architecture or is_timm_classifier
     if not takes_images and not architecture.endswith("ForSequenceClassification"):
         raise ValueError(f"{source} has no head for classification, regression or generation: {_UNTRAINED}.")
     classes = [name for _, name in sorted(config.id2label.items())]

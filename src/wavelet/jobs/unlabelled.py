@@ -117,4 +117,4 @@ def _check_rows(rows: Sequence[InputRow], request: DataRequest) -> None:
         raise ValueError(f"{request.source}: it has both single texts and pairs: give files of one form.")
     if empty := [row for row in rows if "" in (row.text, row.pair)]:
         finding = f"{len(empty):,} of {len(rows):,} rows have an empty text, first {empty[0].name}"
-        warn(printable(f"{finding}. They keep their places in the result."), DataWarning)
+        warn(printable(f"{finding}. They keep their places, but their predictions mean nothing."), DataWarning)

@@ -75,6 +75,27 @@ def test_a_record_that_cannot_be_read(contents, message):
         ReadingRecord.load(".")
 
 
+@pytest.mark.parametrize("size", [40, 4000])
+def test_changed_training_data_is_recognized_and_other_data_is_not(size):
+    def texts(numbers):
+        return "text,label\n" + "".join(f"Bird {number} sings.,{LABELS[number % 6]}\n" for number in numbers)
+
+    record = trained("a.csv", texts(range(size)))
+    assert record.overlaps(labelled(record, "b.csv", texts(range(size + 5, size // 2, -1))))
+    assert not record.overlaps(labelled(record, "b.csv", texts(range(size - 1, 2 * size))))
+
+
+def test_data_with_none_of_the_classes_is_told_the_classes():
+    with pytest.raises(ValueError, match="such as 'owl', 'wren'"):
+        labelled(FOR_TEXTS, "a.csv", "text,label\nIt barks.,fox\n")
+
+
+def test_a_column_of_texts_without_a_header_is_offered_its_number():
+    with pytest.raises(ValueError, match=r"such as \{1\}"):
+        unlabelled(FOR_TEXTS, "a.csv", "where is my card\nwhat rate\n")
+    assert unlabelled(FOR_TEXTS, "a.csv", flags="--text {1}").rows[0].text == "where is my card"
+
+
 def test_an_option_overrides_only_its_own_role():
     record = trained("a.csv", PAIRS, "--ignore-column kind")
     examples = labelled(record, "a.csv", flags="--label {kind}")
@@ -181,9 +202,11 @@ def test_images_come_in_order_and_are_opened_only_on_request(data, numbers):
 def test_the_template_of_the_training_does_not_silently_give_training_images():
     write(["train/{n}.png", "test/{n}.png"])
     record = trained("train.csv", table("id,label", "{n},{label}"), "--image train/{id}.png")
-    with pytest.warns(DataWarning, match="test has files of the same names"):
+    with pytest.raises(ValueError, match="test has files of the same names") as refusal:
         unlabelled(record, "sample_submission.csv", table("id", "{n}"))
-    rows = unlabelled(record, "sample_submission.csv", flags="--image test/{id}.png").rows
+    for_test, for_training = remedies_in(refusal)
+    assert unlabelled(record, "sample_submission.csv", flags=for_training).rows[0].image == Path("train/0.png")
+    rows = unlabelled(record, "sample_submission.csv", flags=for_test).rows
     assert [(row.id, row.image) for row in rows] == [(str(number), Path(f"test/{number}.png")) for number in range(6)]
 
 

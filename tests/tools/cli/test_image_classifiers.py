@@ -162,6 +162,21 @@ def test_a_vit_at_another_size_computes_what_transformers_interpolates():
     torch.testing.assert_close(job.model.vit(pixels).last_hidden_state, wanted.last_hidden_state)
 
 
+@pytest.mark.parametrize(("pixels", "num_steps"), [(8, 1), (32, 2)])
+def test_a_last_batch_of_one_image_is_left_out_only_if_batch_norm_would_fail(pixels, num_steps):
+    config = hf.ResNetConfig(embedding_size=8, hidden_sizes=[8, 8], depths=[1, 1], layer_type="basic")
+    hf.ResNetForImageClassification(config).save_pretrained("resnet")
+    size = len(list(Path("digits/train").glob("*/*"))) - 1
+    assert train(f"--plain --image-size {pixels} --batch-size {size}")["steps"] == num_steps
+
+
+def test_evaluate_warns_if_the_training_images_have_changed(capsys):
+    train("--plain --steps 1 --output out")
+    min(Path("digits/train").glob("*/*")).unlink()
+    evaluated("out --data digits/train")
+    assert "the scores may be too good" in capsys.readouterr().err
+
+
 def first_changes(model, arguments=""):
     """Adam's first step moves each weight by its learning rate."""
     before = load(model, fine_tuning=FineTuning("digits")).model.named_parameters()

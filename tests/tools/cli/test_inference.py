@@ -73,6 +73,13 @@ def test_a_model_without_a_record_predicts_and_no_cell_is_a_formula(task, capsys
     assert {row["label"] for row in rows} <= {"oak", "elm", "ash"}
 
 
+def test_a_text_classifier_gets_a_rate_for_its_head_and_a_pipeline_with_its_length(capsys):
+    train("encoder --data a.csv --plain --steps 1 --max-length 5 --output out")
+    printed = capsys.readouterr().out
+    assert "The learning rate is 5e-05 (0.002 for the new head)." in printed
+    assert "truncation=True, max_length=5)" in printed
+
+
 def test_a_late_failure_leaves_the_earlier_output(monkeypatch, capsys):
     trained("classes")
     predictions = inference.predictions

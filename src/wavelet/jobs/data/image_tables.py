@@ -111,8 +111,11 @@ def images_in(records: Sequence[Record], column: str, tables: Collection[Path]) 
     return [folder / name for name in listed]
 
 
-def warn_of_namesakes(images: Sequence[ImageSource], template: str, table: Path) -> None:
-    """Warn if a template such as ``train/{id}.jpg`` is used for other data whose files ``test/`` has as well."""
+def check_namesakes(images: Sequence[ImageSource], template: str, table: Path, *, stops: bool = False) -> None:
+    """Warn if a template such as ``train/{id}.jpg`` is used for other data whose files ``test/`` has as well.
+
+    With ``stops``, raise a ValueError instead, which offers the template for each of the two folders.
+    """
     paths = [image for image in spread(images) if isinstance(image, Path)]
     if not paths or TRAINING.search(table.name.lower()):
         return
@@ -124,6 +127,9 @@ def warn_of_namesakes(images: Sequence[ImageSource], template: str, table: Path)
             namesakes = (other / os.path.relpath(path, folder) for path in paths)
             if other != folder and HELD_OUT.search(other.name.lower()) and all(map(Path.is_file, namesakes)):
                 finding = f"its images are read from {folder}, but {other} has files of the same names"
+                if stops:
+                    for_other = template.replace(folder.name, other.name, 1)
+                    raise ValueError(f'{finding}: give `--image "{for_other}"` or `--image "{template}"`')
                 warn(printable(f"{table}: {finding}. If those are meant, give another --image."), DataWarning)
 
 

@@ -92,7 +92,7 @@ class InputReader:
             raise ValueError(f"{lacking[0]} has no image in {columns.text}: fill it in, or remove the row")
         images = image_tables.images_in(records, columns.text, [file])
         if not self._is_text_named:
-            image_tables.warn_of_namesakes(images, columns.text, file)
+            image_tables.check_namesakes(images, columns.text, file, stops=True)
         return [InputRow(str(image), row_id, image=image) for image, row_id in zip(images, ids, strict=True)]
 
     def _of_lines(self, records: Sequence[Record], file: Path) -> Columns:
@@ -144,7 +144,10 @@ class InputReader:
     def _offer(self, records: Sequence[Record], file: Path) -> str:
         if self._request.for_images:
             return offer_images(records, file, needs_label=False)
-        return offer_texts(records, needs_pair=self._needs_pair)
+        offer = offer_texts(records, needs_pair=self._needs_pair)
+        if is_table(file) and "1" not in columns_of(records):
+            offer += ". If the first line is no header, use the columns' numbers, such as {1}"
+        return offer
 
 
 def _id_column(records: Sequence[Record]) -> str | None:

@@ -91,6 +91,11 @@ def check_spellings(
         first = spellings.setdefault(re.sub(r"\.0*$", "", key), label)
         if first != label:
             problem = f"and an earlier one {first!r}: use one spelling"
+        elif classes is not None and label not in classes and counts.keys().isdisjoint(classes):
+            known = ", ".join(map(repr, sorted(classes)[:3]))
+            problem = (
+                f"which is not in the training data, nor is any other label here. Use its classes, such as {known}"
+            )
         elif classes is not None and label not in classes:
             problem = f"which is not in the training data. Correct it, or give `{_dropping(column, label)}`"
         else:

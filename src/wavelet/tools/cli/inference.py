@@ -162,8 +162,10 @@ def _load(
 
 
 def _has_held_out_part(examples: Examples, record: ReadingRecord) -> bool:
-    """Return whether the run has validated on a part of these examples. Say so, or warn if it trained on all."""
+    """Return whether the run has validated on a part of these examples. Warn if trained ones will be scored."""
     if not record.is_training_data(examples):
+        if record.overlaps(examples):
+            warn("some of these examples were in the data of the training, so the scores may be too good.", DataWarning)
         return False
     if record.has_validation or not num_held_out(len(examples.texts)):
         warn("the model was trained on these examples, so it will do worse on new ones.", DataWarning)

@@ -151,7 +151,9 @@ def _pipeline_for(job: PretrainedJob) -> tuple[str, str]:
         return "image-classification", '"photo.jpg"'
     if model.config.problem_type:
         example = '{"text": "A text", "text_pair": "Another"}' if job.has_pairs else '"A text"'
-        return "text-classification", f"{example}, truncation=True"
+        length = job.tokenizer.model_max_length
+        limit = "" if job.token_limit in (None, length) else f", max_length={length}"
+        return "text-classification", f"{example}, truncation=True{limit}"
     if not job.has_answers:
         return "text-generation", '"A text"'
     if job.tokenizer.chat_template:

@@ -290,6 +290,7 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
     if best and output and outcome.metrics and best.beats(outcome.metrics):
         best.restore()
         output.write(loaded)
+        tell(f"Validation at the end: {outcome.metrics}")
         tell(f"The model was better after step {best.step}, so {output.path} now has those weights.")
         outcome = training.validate(loaded, validator, outcome.going_back_to(best.step), stop)
 

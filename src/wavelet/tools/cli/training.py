@@ -133,9 +133,7 @@ class _EpochValidation:
         self.results.append({"step": step, **metrics.numbers()})
         if self._best is not None and step:
             self._best.offer(step, metrics)
-        named = zip(("loss", "accuracy", "macro F1"), metrics.numbers().values(), strict=True)
-        shown = ", ".join(f"{name} {significant(value)}" for name, value in named if value is not None)
-        self._phases.tell(f"Validation {moment}: {shown}")
+        self._phases.tell(f"Validation {moment}: {metrics}")
 
 
 def run(
