@@ -27,9 +27,9 @@ from wavelet.jobs.pretrained import (
 from wavelet.jobs.reading_record import ReadingRecord
 from wavelet.jobs.settings import FineTuning, TrainingData, held_out_from
 
-_RATE_WITH_BATCH_NORM, _RATE_WITHOUT = 1e-4, 1e-5
-"""The learning rates of pretrained weights. A ResNet bears a rate at which DINOv2 forgets what it has learned."""
-_HEAD_RATE = 2e-3
+_HIGH_RATE, _CAUTIOUS_RATE = 1e-4, 1e-5
+"""The learning rates of pretrained weights. ResNets and ViT gain from a rate at which DINOv2 forgets what it knows."""
+_HEAD_RATE = 1e-2
 """The learning rate of a new head. ``benchmarks/speed/learning_rates`` compares these three rates with others."""
 _ONE_RATE = 2e-4
 """The learning rate of all weights until the job's ``default_rates`` are applied."""
@@ -74,6 +74,8 @@ def image_job(
         ImportError: transformers is not installed.
     """
     config = configuration(source, data.examples, settings)
+    # A self-supervised ViT, such as the first DINO, is published as a ViTModel.
+    is_vit_classifier = config.architectures == ["ViTForImageClassification"]
     processor = load_processor(source, config, settings.image_size)
     _, height, width = shape = common_shape(source, processor)
     reader = PixelReader(processor, data.examples.decoding._replace(draft_size=_draft_size(processor, height, width)))
@@ -88,7 +90,7 @@ def image_job(
     if settings.image_size:
         model = fitted_to(model, shape)
     has_batch_norm = any(isinstance(module, nn.BatchNorm2d) for module in model.modules())
-    rate = _RATE_WITH_BATCH_NORM if has_batch_norm else _RATE_WITHOUT
+    rate = _HIGH_RATE if has_batch_norm or is_vit_classifier else _CAUTIOUS_RATE
     size = min(batch_size or default_batch_size("classification", takes_images=True), len(samples))
     training = LabelledImages(samples, reader)
     sampler: DistributedSampler[int] = DistributedSampler(training, num_ranks(), own_rank(), seed=seed)

@@ -2,6 +2,7 @@
 
 import csv
 import json
+import shutil
 from pathlib import Path
 
 import pytest
@@ -187,10 +188,13 @@ def first_changes(model, arguments=""):
     return [max(changes[name] for name in changes if ("classifier" in name) == is_head) for is_head in (False, True)]
 
 
-@pytest.mark.parametrize(("model", "rate"), [("resnet", 1e-4), ("vit", 1e-5)])
+@pytest.mark.parametrize(("model", "rate"), [("resnet", 1e-4), ("vit", 1e-4), ("dinov2", 1e-5)])
 def test_only_a_new_head_has_its_own_rate_and_an_explicit_rate_is_for_all_weights(model, rate):
     save_vit()
-    assert first_changes(model) == pytest.approx([rate, 2e-3], rel=0.02)
+    sizes = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "image_size": 32, "patch_size": 8}
+    hf.Dinov2Model(hf.Dinov2Config(**sizes)).save_pretrained("dinov2")
+    shutil.copy("vit/preprocessor_config.json", "dinov2")
+    assert first_changes(model) == pytest.approx([rate, 1e-2], rel=0.02)
     assert first_changes(f"{model}-next") == pytest.approx([rate, rate], rel=0.02)
     assert first_changes(model, "--lr 0.5") == pytest.approx([0.5, 0.5], rel=0.02)
 
