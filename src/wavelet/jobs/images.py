@@ -27,10 +27,11 @@ from wavelet.jobs.pretrained import (
 from wavelet.jobs.reading_record import ReadingRecord
 from wavelet.jobs.settings import FineTuning, TrainingData, held_out_from
 
-_HIGH_RATE, _CAUTIOUS_RATE = 1e-4, 1e-5
-"""The learning rates of pretrained weights. ResNets and ViT gain from a rate at which DINOv2 forgets what it knows."""
+_HIGH_RATE, _DINOV2_RATE, _CAUTIOUS_RATE = 1e-4, 2e-6, 1e-5
+"""The learning rates of pretrained weights. ResNets and ViT gain from a rate at which DINOv2 forgets what it knows.
+Other models get a rate that ruins none of these."""
 _HEAD_RATE = 1e-2
-"""The learning rate of a new head. ``benchmarks/speed/learning_rates`` compares these three rates with others."""
+"""The learning rate of a new head. ``benchmarks/speed/learning_rates`` compares these rates with others."""
 _ONE_RATE = 2e-4
 """The learning rate of all weights until the job's ``default_rates`` are applied."""
 _MIN_DRAFT_SIZE = 512
@@ -74,8 +75,6 @@ def image_job(
         ImportError: transformers is not installed.
     """
     config = configuration(source, data.examples, settings)
-    # A self-supervised ViT, such as the first DINO, is published as a ViTModel.
-    is_vit_classifier = config.architectures == ["ViTForImageClassification"]
     processor = load_processor(source, config, settings.image_size)
     _, height, width = shape = common_shape(source, processor)
     reader = PixelReader(processor, data.examples.decoding._replace(draft_size=_draft_size(processor, height, width)))
@@ -89,8 +88,6 @@ def image_job(
     model, head = load_with_new_weights(kind, source, seed, config=config, ignore_mismatched_sizes=True)
     if settings.image_size:
         model = fitted_to(model, shape)
-    has_batch_norm = any(isinstance(module, nn.BatchNorm2d) for module in model.modules())
-    rate = _HIGH_RATE if has_batch_norm or is_vit_classifier else _CAUTIOUS_RATE
     size = min(batch_size or default_batch_size("classification", takes_images=True), len(samples))
     training = LabelledImages(samples, reader)
     sampler: DistributedSampler[int] = DistributedSampler(training, num_ranks(), own_rank(), seed=seed)
@@ -111,10 +108,19 @@ def image_job(
         image_processor=processor,
         pixel_reader=reader,
         reading=ReadingRecord.of(data, settings),
-        default_rates=DefaultRates(rate, _HEAD_RATE, head),
+        default_rates=DefaultRates(_pretrained_rate(model, config), _HEAD_RATE, head),
         summary=data.summary(),
         tokenized=notes,
     )
+
+
+def _pretrained_rate(model: nn.Module, config: Any) -> float:
+    has_batch_norm = any(isinstance(module, nn.BatchNorm2d) for module in model.modules())
+    # A self-supervised ViT, such as the first DINO, is published as a ViTModel.
+    is_vit_classifier = config.architectures == ["ViTForImageClassification"]
+    if has_batch_norm or is_vit_classifier:
+        return _HIGH_RATE
+    return _DINOV2_RATE if config.model_type.startswith("dinov2") else _CAUTIOUS_RATE
 
 
 def _draft_size(processor: Any, height: int, width: int) -> int | None:

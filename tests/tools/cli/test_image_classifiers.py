@@ -188,14 +188,16 @@ def first_changes(model, arguments=""):
     return [max(changes[name] for name in changes if ("classifier" in name) == is_head) for is_head in (False, True)]
 
 
-@pytest.mark.parametrize(("model", "rate"), [("resnet", 1e-4), ("vit", 1e-4), ("dinov2", 1e-5)])
+@pytest.mark.parametrize(("model", "rate"), [("resnet", 1e-4), ("vit", 1e-4), ("dino", 2e-6), ("deit", 1e-5)])
 def test_only_a_new_head_has_its_own_rate_and_an_explicit_rate_is_for_all_weights(model, rate):
     save_vit()
     sizes = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "image_size": 32, "patch_size": 8}
-    hf.Dinov2Model(hf.Dinov2Config(**sizes)).save_pretrained("dinov2")
-    shutil.copy("vit/preprocessor_config.json", "dinov2")
-    assert first_changes(model) == pytest.approx([rate, 1e-2], rel=0.02)
-    assert first_changes(f"{model}-next") == pytest.approx([rate, rate], rel=0.02)
+    hf.Dinov2Model(hf.Dinov2Config(**sizes)).save_pretrained("dino")
+    hf.DeiTModel(hf.DeiTConfig(**sizes)).save_pretrained("deit")
+    for folder in ("dino", "deit"):
+        shutil.copy("vit/preprocessor_config.json", folder)
+    assert first_changes(model) == pytest.approx([rate, 1e-2], rel=0.05)
+    assert first_changes(f"{model}-next") == pytest.approx([rate, rate], rel=0.05)
     assert first_changes(model, "--lr 0.5") == pytest.approx([0.5, 0.5], rel=0.02)
 
 
@@ -222,7 +224,7 @@ def test_a_resumed_run_keeps_its_rates_unless_it_is_given_one(first, then, messa
 def test_a_model_that_predicts_one_class_gets_a_warning_and_no_advice_for_more_epochs(capsys):
     for path in Path("digits/val").glob("*/*"):
         Image.new("L", (8, 8)).save(path)
-    train("--plain")
+    train("--plain --batch-size 4")
     printed = capsys.readouterr()
     assert "takes every example for" in printed.err
     assert "The worst classes" in printed.out

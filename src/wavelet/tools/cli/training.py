@@ -42,6 +42,8 @@ _ALIKE = (
     "wavelet: all ranks began with the same batch, so together they learn no more than one: let the job's loader give "
     "each rank samples of its own, as torch.utils.data.DistributedSampler does."
 )
+_STEPS_TO_TELL_CLASSES = 10
+"""A new head often predicts one class at first. After about so many steps, a sound pretrained model no longer does."""
 
 
 @dataclass(frozen=True)
@@ -63,8 +65,10 @@ class TrainingResult:
     metrics: Metrics | None = None
 
     @property
-    def predicts_one_class(self) -> bool:
-        """Whether the final validation took all examples for one class, although they have several."""
+    def has_collapsed(self) -> bool:
+        """Whether the model takes all validation examples for one class, and too few steps do not explain that."""
+        if self.fields["steps"] < _STEPS_TO_TELL_CLASSES:
+            return False
         return bool(self.metrics and self.metrics.matrix and self.metrics.matrix.only_prediction())
 
     def going_back_to(self, step: int | None) -> TrainingResult:
