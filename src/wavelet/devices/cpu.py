@@ -1,6 +1,6 @@
 """Implements `Device` for the CPU, where the intra-op threads are divided among the waves.
 
-The caller's thread runs all forwards, and each wave's own thread runs that wave's backwards. ``wave`` is a wave's
+The caller's thread runs all forwards, and a wave's thread runs the backwards that overlap them. ``wave`` is a wave's
 index. The empty methods order work between streams on a GPU, which synchronous CPU kernels do not need.
 """
 

@@ -69,8 +69,8 @@ class Wavelet:
             number splits even if the gradient check fails, with a warning; 1 keeps batches whole. Under an asynchronous
             rule, 1 also gives the paper's schedule, in which each forward overlaps another wave's backward.
         trim: Whether to remove each microbatch's padding, if a check shows that the gradient stays the same.
-        skip: Whether linear layers compute only the tokens that the loss needs. They do by default, unless ``waves=1``,
-            ``microbatches=1``, ``divide=False`` or ``trim=False``.
+        skip: Whether linear layers compute only the tokens that the loss needs. They do by default, unless
+            ``trim=False`` or the options rule out splitting, as described above.
         fast_dropout: Whether dropout on a CPU draws its masks from a faster generator, which is seeded from torch's
             generator. It is on by default, unless both splitting and skipping are off, as with ``microbatches=1``.
         chunk_loss: Whether skipping computes a large output layer and its cross-entropy in chunks of tokens.

@@ -34,8 +34,8 @@ _BESIDE_THE_TOOLS = (
 
 "in_place" holds the results of checks, audits and memory measurements, "random" the state of the random generators, and
 "num_steps" the number of batches. "strategy", "ranks" and "exchange" are the exchange's description, number of ranks
-and state. "alike" tells whether all ranks make the same update, and "apart" whether the state was saved between two
-synchronizations.
+and state. "alike" tells whether all ranks make the same update, and "apart" whether local updates may have made
+their weights differ since the last flush.
 """
 
 

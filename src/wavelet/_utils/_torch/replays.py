@@ -28,7 +28,8 @@ def noticing_replays(notice: Callable[[], object]) -> AbstractContextManager[Non
 
     Calls from torch and from Wavelet are ignored. So are calls in the forward of a custom autograd function, such as
     another library's activation checkpointing. Such a function saves the state only to repeat its own operators, and
-    Wavelet never replaces those operators, so both passes draw the same masks.
+    Wavelet never replaces those operators, so both passes draw the same masks. Calls in inference mode or in a
+    ``torch.func`` transform are ignored too.
     """
     return _PATCH.reporting_to(notice)
 

@@ -16,8 +16,8 @@ from wavelet.engine.common.runtime import Runtime
 def common_state(runtime: Runtime, device: Device) -> dict[str, Any]:
     """Return the entries that every runtime saves.
 
-    ``"alike"`` says whether the strategy makes the same update on all ranks. ``"apart"`` says whether the ranks are
-    between two synchronizations, so that their weights may differ.
+    ``"alike"`` says whether the strategy makes the same update on all ranks. ``"apart"`` says whether local updates
+    may have made the ranks' weights differ since the last flush.
     """
     exchange, scheduler = runtime.exchange, runtime.scheduler
     return {

@@ -62,7 +62,7 @@ class BiasedLocalSGD(LocalSGD):
         return me.updates >= (first if me.period <= _MEASURED_PERIOD + 1 else own)
 
     def tell(self, me: Trajectory, period: int) -> Sequence[float]:
-        """Return one number per rank for an all-reduce: this rank's measured seconds, and zeros for the others."""
+        """In the measured period, return one number per rank to sum: this rank's seconds, and zeros for the others."""
         if self.periods is not None or period != _MEASURED_PERIOD:
             return ()
         return [time.perf_counter() - me.clock if rank == me.rank else 0.0 for rank in range(me.size)]

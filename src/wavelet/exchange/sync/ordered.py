@@ -114,7 +114,7 @@ class OrderedAllReduce(AmongRanks):
         Args:
             wave: The index of the wave.
             number: The number of the update's last batch.
-            count: The number of microbatches that this rank contributes.
+            count: The number of batches that this rank contributes, or of their parts under an asynchronous rule.
             numbers: The optimizer's hyperparameters, which the ranks average.
             rate: The largest learning rate, which this exchange does not need.
             trained: Whether each parameter may get a gradient.

@@ -47,7 +47,7 @@ class WayResult:
     each stream, so only ``reserved_bytes`` shows what a second stream costs.
 
     Args:
-        is_right: Whether the gradient's error is within the tolerance for this precision.
+        is_right: Whether the gradient's error is within the tolerance for this precision, or was not measured.
         milliseconds: The time per batch, as the median and the range over the rounds.
         speed: The speed relative to the plain loop's in the same round.
     """

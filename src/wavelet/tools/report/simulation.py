@@ -2,7 +2,7 @@
 
 An `Outcome` is one strategy's simulated result on one cluster. Its ``seconds`` per iteration consist of computing,
 *exposed* communication that computing does not hide, and waiting. Its ``efficiency`` is the speed per rank relative to
-one rank alone, and ``of_weights`` says that the strategy exchanges weights instead of gradients.
+the plain loop's, and ``of_weights`` says that the strategy exchanges weights instead of gradients.
 """
 
 from __future__ import annotations

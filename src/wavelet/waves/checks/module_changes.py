@@ -113,7 +113,8 @@ class ModuleChanges:
 
         Args:
             by_value: Whether to include the parameters, and to compare the tensors of which the snapshots hold copies,
-                such as small buffers, element by element. False makes only the cheap tests, such as of versions.
+                such as small buffers, element by element. False leaves out all tensors without a copy, and makes only
+                the cheap tests, such as of versions.
             waits: False leaves the values on a GPU to `changed_on_gpu`, so that the host does not wait.
             strictly: False ignores changes, other than those of buffers, in the modules that were first seen during the
                 forward. An example is a metric that the loss updates only if ``engine.checking`` is false.

@@ -4,7 +4,7 @@ One kernel serves float32. The other serves 16 bits on a processor that has no 1
 by default.
 
 Each kernel's ``multiply`` returns a layer's result, or None to leave the call to torch. Its ``ledger`` is the record of
-the current attempt, which says whether there is a memory budget, and is told that the kernel has run.
+the current attempt, which says whether a tight budget bounds its memory, and is told that the kernel has run.
 """
 
 from __future__ import annotations

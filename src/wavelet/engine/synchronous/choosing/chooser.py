@@ -277,7 +277,7 @@ class Chooser:
     def fast_path(
         self, context: BatchContext, split: Split, verdict: Verdict | None, retry: Retry
     ) -> tuple[Split, FastChoice]:
-        """Choose the fast path. Also return ``split``, whose printed reason now says why any part is off.
+        """Choose the fast path. Also return ``split``, whose reason now says why skipping is off or a kernel failed.
 
         The choice's ``path`` is None without a fast path. Its ``unskipped`` says why a batch that was meant to skip
         tokens does not.
@@ -480,8 +480,8 @@ class Chooser:
     def _may_split_backward(self, verdict: Verdict | None) -> bool:
         """Whether a second wave may compute the weight gradients of a whole batch.
 
-        That pays only if large convolutions have most of the work. The first batch of a kind tries it, and otherwise
-        sets ``verdict.obstacle``, so that later batches do not.
+        That pays only if large convolutions have most of the work. The first batch of a kind tries it. If it does
+        not pay or is not possible, that batch sets ``verdict.obstacle``, so that later batches do not try.
         """
         return verdict is not None and verdict.obstacle is None and not self._model.is_mostly_frozen()
 

@@ -39,7 +39,7 @@ def with_ordinary_tensors(result: Any) -> Any:
 def comparable_values(result: Any, ignored: IgnoredPositions) -> list[Any]:
     """Return the tensors, numbers and strings in a result, with zeros at the ignored positions.
 
-    ``ignored`` knows the positions that the batch's labels mark with -100, where a result may hold made-up values. The
+    ``ignored`` knows where a result may hold made-up values: at positions whose own label and next label are -100. The
     tensors are flattened, since an audit would excuse all padding of one that has the shape of the tokens.
     """
     values: list[Any] = []

@@ -23,7 +23,7 @@ class Microbatches(AttemptFeature):
 
     Args:
         split: The batch's microbatches. Its ``verdict`` is the record of the gradient check that has allowed them, or
-            None if the user has forced them.
+            None if the user has forced them or a resumed run splits as an earlier release did.
     """
 
     name = Feature.SPLIT

@@ -70,7 +70,7 @@ class ImageOperators:
     """Handles the operators of one forward. Each handler returns None to leave its call to torch.
 
     Args:
-        ledger: The record of the current attempt. It says whether there is a memory budget or an audit, and is told
+        ledger: The record of the current attempt. It says whether there is a tight budget or an audit, and is told
             when the kernels run, leave a call to torch or fail.
     """
 
