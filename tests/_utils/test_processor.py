@@ -1,4 +1,4 @@
-"""What is known of the processor's units for 16 bits, and which OpenMP runtime has the threads of torch."""
+"""The processor's units for 16 bits, the OpenMP runtime that has the threads of torch, and MKL's choice of kernels."""
 
 import os
 import platform
@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from wavelet._utils._torch.processor import lacks_16_bit_units
+from wavelet._utils._torch.processor import has_avx2, lacks_16_bit_units
 
 
 @pytest.mark.parametrize("machine", ["aarch64", "arm64"])
@@ -35,3 +35,16 @@ def test_the_kernels_use_a_preloaded_openmp_runtime_as_torch_does(tmp_path):
         assert openmp_entry() == ctypes.cast(ctypes.CDLL("{preloaded}").GOMP_parallel, ctypes.c_void_p).value
     """
     subprocess.run([sys.executable, "-c", code], env=os.environ | {"LD_PRELOAD": str(preloaded)}, check=True)
+
+
+@pytest.mark.skipif(not (torch.backends.mkl.is_available() and has_avx2()), reason="needs MKL and AVX2")
+def test_mkl_has_chosen_its_kernels_before_any_threads_can_race_for_them():
+    """Unless MKL has chosen already, the variable gives it the code that a thread reads if it loses the race."""
+    code = """if True:
+        import os, numpy, torch
+        from wavelet import Wavelet
+        os.environ["MKL_VML_DEBUG_CPU_TYPE"] = "9"
+        numbers = torch.linspace(1, 2, 4096)
+        numpy.testing.assert_allclose(numbers.sqrt().numpy(), numpy.sqrt(numbers.numpy()), rtol=1e-6)
+    """
+    subprocess.run([sys.executable, "-c", code], check=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import torch
 
+from wavelet._utils._torch.processor import initialize_vector_math
 from wavelet.devices.batches import bytes_of, map_inside, map_tensors, move, num_samples, parts_of, tensors_in
 from wavelet.devices.cpu import Cpu, Inline, flushes_denormals
 from wavelet.devices.device import Device, HostValue
@@ -30,6 +31,8 @@ __all__ = [
 ]
 
 _STREAMS = ("auto", "separate", "shared")
+
+initialize_vector_math()  # Every engine, evaluator and trainer imports this package before its first forward.
 
 
 def make_device(device: torch.device, num_waves: int, streams: str = "auto", *, bounded: bool = False) -> Device:

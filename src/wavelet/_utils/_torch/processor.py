@@ -42,6 +42,17 @@ def has_mkl_on(vendor: str) -> bool:
     return torch.backends.mkl.is_available() and vendor in description
 
 
+def initialize_vector_math() -> None:
+    """Let MKL detect the CPU in one thread, before torch first computes a function such as tanh or sqrt in several.
+
+    MKL 2024.2 briefly stores a wrong code for the CPU during that detection. Another thread that reads the code
+    computes its part of the tensor with half the precision, so now and then a process would not repeat a run bit for
+    bit. All functions share the stored code. See https://github.com/pytorch/pytorch/issues/188792.
+    """
+    if torch.backends.mkl.is_available():
+        torch.ones(1, dtype=torch.float32, device="cpu").sqrt()
+
+
 @functools.cache
 def has_matrix_unit() -> bool:
     """Whether torch multiplies on the matrix unit of Apple Silicon, through Accelerate.
