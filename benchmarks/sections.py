@@ -48,7 +48,7 @@ SECTIONS = {
     "text-long-decoders": f"{_TEXT} document-lm chat",
     "schedules-encoders": f"{_SCHEDULES} minilm distilbert distilbert-unpadded masked contrastive t5",
     "schedules-decoders": f"{_SCHEDULES} distilgpt2 lora preference",
-    "schedules-long": f"{_SCHEDULES} documents retrieval document-lm chat",
+    "schedules-long": f"{_SCHEDULES} documents retrieval",
     "audits-encoders": f"{_AUDITS} minilm distilbert distilbert-unpadded masked contrastive resnet50",
     "audits-decoders": f"{_AUDITS} distilgpt2 lora preference",
     "between-audits-encoders": f"{_BETWEEN_AUDITS} minilm distilbert distilbert-unpadded masked contrastive resnet50",

@@ -271,7 +271,8 @@ def _images(
     assert columns.text is not None
     images = image_tables.images_in(rows.records, columns.text, contents.columns_by_file)
     if request.like:
-        image_tables.check_namesakes(images, columns.text, next(iter(contents.columns_by_file)))
+        table = next(iter(contents.columns_by_file))
+        image_tables.check_namesakes(images, columns.text, table, stops=request.is_input_recorded)
     elif SPLIT_FOLDER not in request.ignored:
         decided = (*rows.filtered, *request.ignored)
         has_split_option = any(are_splits(name, values_at(contents.records, name)) for name in decided)

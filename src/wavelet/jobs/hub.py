@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 from importlib import import_module
+from pathlib import Path
 from typing import Any
 
 
@@ -22,6 +23,8 @@ def from_pretrained(kind: str, source: str, **options: Any) -> Any:
             return getattr(transformers, kind).from_pretrained(source, trust_remote_code=False, **options)
         except (OSError, ValueError) as error:
             cause = str(error).strip().partition("\n")[0]
+            if isinstance(error, OSError) and not Path(source).exists():
+                cause = f"no folder has that name, and the Hugging Face Hub did not supply it. {cause}"
             raise ModelUnavailable(f"The model {source} cannot be loaded: {cause}") from error
 
 

@@ -29,7 +29,7 @@ from wavelet.jobs.settings import FineTuning, TrainingData, held_out_from
 
 _HIGH_RATE, _DINOV2_RATE, _CAUTIOUS_RATE = 1e-4, 2e-6, 1e-5
 """The learning rates of pretrained weights. ResNets and ViT gain from a rate at which DINOv2 forgets what it knows.
-Other models get a rate that ruins none of these."""
+Other models are not measured, and get a rate between the two."""
 _HEAD_RATE = 1e-2
 """The learning rate of a new head. ``benchmarks/speed/learning_rates`` compares these rates with others."""
 _ONE_RATE = 2e-4
@@ -92,7 +92,9 @@ def image_job(
     training = LabelledImages(samples, reader)
     sampler: DistributedSampler[int] = DistributedSampler(training, num_ranks(), own_rank(), seed=seed)
     notes = [f"The model's image processor gives each image {width} × {height} pixels."]
-    drops_last = len(sampler) > size and len(sampler) % size == 1 and not trains_on_one_image(model, shape)
+    num_full_batches, last_size = divmod(len(sampler), size)
+    ends_with_one_image = num_full_batches > 0 and last_size == 1
+    drops_last = ends_with_one_image and not trains_on_one_image(model, shape)
     if drops_last:
         notes.append("Each epoch leaves out one random image, since BatchNorm cannot train on a last batch of one.")
     return PretrainedJob(

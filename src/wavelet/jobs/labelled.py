@@ -44,6 +44,7 @@ def read_labelled(given: FineTuning, record: ReadingRecord) -> Examples:
         held_out=[file for split in splits for file in split.other_files],
         conditions=[*conditions, *recorded],
         recorded_conditions=recorded,
+        is_input_recorded="text" not in roles_named_by(given),
         must_match=True,
         rows_in=RowsIn(given.rows_in, is_validation=False) if given.rows_in else request.rows_in,
         paragraphs=bool(given.paragraphs) or (request.paragraphs and not any(map(is_table, sources))),

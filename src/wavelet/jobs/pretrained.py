@@ -294,6 +294,8 @@ def configuration(source: str, examples: Examples, settings: FineTuning) -> Any:
     elif classes := examples.classes:
         if set(classes) != set(config.id2label.values()):  # a head trained on these classes keeps its order
             config.id2label = dict(enumerate(classes))
+            for name in ("label_names", "label_descriptions"):  # a timm model would be saved with its earlier classes
+                vars(config).pop(name, None)
         config.label2id = {label: index for index, label in config.id2label.items()}
         config.problem_type = "single_label_classification"
     if (settings.max_length or 0) > _num_positions(config):
@@ -305,7 +307,11 @@ def _check_task(source: str, config: Any, examples: Examples) -> None:
     transformers = require("transformers")
     classifies_images = type(config) in transformers.MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING
     if examples.are_images:
-        if not classifies_images or getattr(config, "num_channels", _RGB) != _RGB:
+        if not classifies_images:
+            raise ValueError(
+                f"The data has images, and {source} does not classify images: give a model such as microsoft/resnet-50."
+            )
+        if getattr(config, "num_channels", _RGB) != _RGB:
             raise ValueError(f"{source} does not classify images in colour: give a model such as microsoft/resnet-50.")
         return
     if classifies_images and type(config) not in transformers.MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING:

@@ -20,8 +20,8 @@ from wavelet.jobs.settings import FineTuning, TrainingData
 
 READING_FILE = "wavelet_data.json"
 READING_VERSION = 1
-_NUM_CHECKSUMS = 256
-"""A sample of this size shows whether other data overlaps with the run's data, and keeps the record small."""
+_NUM_CHECKSUMS = 8192
+"""This sample takes about 100 kB. Of a million training examples, it has eight of any thousand on average."""
 _MIN_OVERLAP = 0.1
 """Many public test sets repeat a few training examples, which hardly changes a score."""
 _OPTIONS_BY_ROLE = {
@@ -129,9 +129,8 @@ class ReadingRecord:
 
     def overlaps(self, examples: Examples) -> bool:
         """Estimate whether a considerable part of these examples was in the run's ``--data``."""
-        sample = _checksums_of(examples)
-        if len(self.checksums) == _NUM_CHECKSUMS:  # nothing is known about larger checksums
-            sample = {checksum for checksum in sample if checksum <= self.checksums[-1]}
+        largest_known = max(self.checksums, default=0)
+        sample = {checksum for checksum in _checksums_of(examples) if checksum <= largest_known}
         return len(sample.intersection(self.checksums)) > _MIN_OVERLAP * len(sample)
 
     def applied_to(self, given: FineTuning) -> FineTuning:

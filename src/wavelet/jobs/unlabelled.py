@@ -73,11 +73,8 @@ def read_unlabelled(given: FineTuning, record: ReadingRecord) -> UnlabelledData:
         raise ValueError("The model takes texts: leave out --image.")
     if settings.rows_in and not given.rows_in:
         request = replace(request, rows_in=RowsIn(settings.rows_in, is_validation=True))
-    reader = InputReader(
-        request,
-        trained_on=Columns(record.columns.get("text"), record.columns.get("pair")),
-        is_text_named="text" in roles_named_by(given),
-    )
+    request = replace(request, is_input_recorded="text" not in roles_named_by(given))
+    reader = InputReader(request, trained_on=Columns(record.columns.get("text"), record.columns.get("pair")))
     rows: list[InputRow] = []
     with reporting_errors(request.source):
         for source in sources:

@@ -206,7 +206,10 @@ class Unsuitable(Refused):
 
 
 def refusal_for(error: Exception, suspect: str, where: str = "", scope: Scope = Scope.UNTIL_NEXT_CHECK) -> Refusal:
-    """Return the refusal that ``error`` carries, or else one with ``scope`` that says who has raised it."""
+    """Return the refusal that ``error`` carries, or else one with ``scope`` that says who has raised it.
+
+    ``suspect`` is the subject of that sentence, such as "the loss", and ``where`` follows the type of the error.
+    """
     if isinstance(error, Refused):
         return error.refusal
     code = Code.OWN_FAULT if is_own_fault(error) else Code.RAISED

@@ -163,7 +163,8 @@ class Snapshot:
 
         Args:
             unfreezes: Whether parameters that were frozen since the snapshot are trained again. A recomputation that
-                adds to ``.grad`` by itself must leave them frozen, as autograd would.
+                adds to ``.grad`` by itself, as microbatches inside a module do, must leave them frozen, as autograd
+                would.
         """
         with ExitStack() as stack:
             for (_, module), attributes in zip(self._modules, self._attributes, strict=True):

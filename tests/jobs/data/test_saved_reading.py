@@ -75,13 +75,15 @@ def test_a_record_that_cannot_be_read(contents, message):
         ReadingRecord.load(".")
 
 
-@pytest.mark.parametrize("size", [40, 4000])
+@pytest.mark.parametrize("size", [40, 20_000])
 def test_changed_training_data_is_recognized_and_other_data_is_not(size):
     def texts(numbers):
         return "text,label\n" + "".join(f"Bird {number} sings.,{LABELS[number % 6]}\n" for number in numbers)
 
     record = trained("a.csv", texts(range(size)))
     assert record.overlaps(labelled(record, "b.csv", texts(range(size + 5, size // 2, -1))))
+    for start in range(0, 36, 6):
+        assert record.overlaps(labelled(record, "b.csv", texts(range(start, start + 12))))
     assert not record.overlaps(labelled(record, "b.csv", texts(range(size - 1, 2 * size))))
 
 
@@ -208,6 +210,12 @@ def test_the_template_of_the_training_does_not_silently_give_training_images():
     assert unlabelled(record, "sample_submission.csv", flags=for_training).rows[0].image == Path("train/0.png")
     rows = unlabelled(record, "sample_submission.csv", flags=for_test).rows
     assert [(row.id, row.image) for row in rows] == [(str(number), Path(f"test/{number}.png")) for number in range(6)]
+
+    with pytest.raises(ValueError, match="test has files of the same names"):
+        labelled(record, "solution.csv", table("id,label", "{n},{label}"))
+    assert labelled(record, "solution.csv", flags=for_test).images[0] == Path("test/0.png")
+    with pytest.warns(DataWarning, match="If those are meant"):
+        assert labelled(record, "solution.csv", flags=for_training).images[0] == Path("train/0.png")
 
 
 def test_the_images_of_a_parquet_file_are_not_held_in_memory():

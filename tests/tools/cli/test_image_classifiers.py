@@ -3,6 +3,7 @@
 import csv
 import json
 import shutil
+import weakref
 from pathlib import Path
 
 import pytest
@@ -13,8 +14,8 @@ from safetensors.torch import load_file
 from sklearn.datasets import load_digits
 from sklearn.metrics import accuracy_score, f1_score, precision_recall_fscore_support
 
-from wavelet.checkpoints import Checkpoints
-from wavelet.jobs import FineTuning, load
+from wavelet._utils.text.tables import significant
+from wavelet.jobs import FineTuning, inference, load
 from wavelet.jobs.data.image_files import ImageDecoding, open_image
 from wavelet.jobs.reading_record import ReadingRecord
 from wavelet.tools.cli.app import run
@@ -98,27 +99,11 @@ def test_a_processor_that_leaves_the_sizes_is_refused(capsys):
     assert "leaves images in different sizes" in capsys.readouterr().err
 
 
-def test_a_run_of_release_0_6_resumes_with_its_own_pixels_and_learning_rate(monkeypatch):
+def test_the_scale_of_deep_images_is_saved_with_the_model():
     for path in Path("digits").glob("*/one/*"):
         Image.new("I;16", (8, 8), 4000).save(path)
     train("--steps 1 --output new")
     assert ReadingRecord.load("new").decoding == ImageDecoding(0, 4095, 512)
-
-    save = Checkpoints.save
-
-    def save_as_released(checkpoints, step, **parts):
-        del parts["run"]["image decoding"], parts["run"]["parameter groups"]
-        return save(checkpoints, step, **parts)
-
-    with monkeypatch.context() as patch:
-        patch.setattr("wavelet.jobs.pixels.open_image", lambda path, _: open_image(path))
-        patch.setattr("wavelet.jobs.images.DefaultRates", lambda *_: None)
-        patch.setattr(Checkpoints, "save", save_as_released)
-        whole = train("--steps 3")
-        train("--steps 1 --save run")
-    train("--steps 2 --save run --resume auto")
-    assert train("--steps 3 --save run --resume auto --output resumed")["losses"] == whole["losses"][2:]
-    assert ReadingRecord.load("resumed").decoding == ImageDecoding()
 
 
 def evaluated(arguments):
@@ -154,6 +139,36 @@ def test_evaluate_and_predict_agree_with_train_and_the_pipeline_at_another_size(
     wanted = precision_recall_fscore_support(labels, predicted, labels=names, zero_division=0)
     for key, values in zip(("precision", "recall", "f1", "examples"), wanted, strict=True):
         assert [entry[key] for entry in scores["classes"]] == pytest.approx(values)
+
+
+def test_a_timm_model_is_saved_with_its_new_size_and_classes_and_is_known_without_a_record():
+    timm = pytest.importorskip("timm")
+    settings = timm.get_pretrained_cfg("resnet10t").to_dict()
+    config = hf.TimmWrapperConfig(architecture="resnet10t", pretrained_cfg=settings)
+    hf.TimmWrapperForImageClassification(config).save_pretrained("timm")
+    arguments = "timm --data digits --image-size 48 --steps 1 --plain --output out --json run.json"
+    assert run(f"train {arguments}".split()) == 0
+    assert hf.AutoImageProcessor.from_pretrained("out")(Image.new("RGB", (8, 8))).pixel_values.shape == (1, 3, 48, 48)
+
+    Path("out/wavelet_data.json").unlink()
+    saved = Path("out/config.json")
+    saved.write_text(json.dumps(json.loads(saved.read_text()) | {"architectures": None}))  # as timm publishes a model
+    of_training = json.loads(Path("run.json").read_text())["validation_loss"]
+    assert evaluated("out --data digits")["loss"] == pytest.approx(of_training, rel=1e-5)
+
+
+def test_predict_holds_the_pixels_of_one_batch(monkeypatch):
+    references, counts, pixels_of = [], [], inference.pixels_of
+
+    def counting(processor, image):
+        pixels = pixels_of(processor, image)
+        references.append((weakref.ref(image), weakref.ref(pixels)))
+        counts.append(sum(any(reference() is not None for reference in pair) for pair in references))
+        return pixels
+
+    monkeypatch.setattr(inference, "pixels_of", counting)
+    assert run(["predict", "resnet", "--data", "digits", "--batch-size", "4"]) == 0
+    assert (len(counts), max(counts)) == (90, 4)
 
 
 def test_a_vit_at_another_size_computes_what_transformers_interpolates():
@@ -231,9 +246,11 @@ def test_a_model_that_predicts_one_class_gets_a_warning_and_no_advice_for_more_e
     assert "more to learn" not in printed.out
 
 
-def test_keep_best_saves_an_epoch_from_before_a_resume():
+def test_keep_best_saves_an_epoch_from_before_a_resume(capsys):
     first = train("--waves 1 --epochs 5 --lr 0.01 --keep-best --save run --output first")
+    capsys.readouterr()
     ruined = train("--waves 1 --epochs 6 --lr 1000 --keep-best --save run --resume auto --output out")
     assert ruined["validations"][-1]["accuracy"] < ruined["validation_accuracy"] == first["validation_accuracy"]
+    assert f"Validation at the end: loss {significant(ruined['validations'][-1]['loss'])}" in capsys.readouterr().out
     assert ruined["best_step"] == first.get("best_step", 20)
     torch.testing.assert_close(*(load_file(f"{name}/model.safetensors") for name in ("out", "first")), rtol=0, atol=0)

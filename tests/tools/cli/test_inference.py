@@ -101,6 +101,7 @@ def test_a_late_failure_leaves_the_earlier_output(monkeypatch, capsys):
     ("command", "message"),
     [
         ("evaluate encoder", "give --data"),
+        ("evaluate ./runs/first/tuned --data a.csv", "no folder has that name"),
         ("evaluate encoder --data a.csv", "has no head"),
         ("predict decoder --data a.csv", "predicts no labels"),
         ("predict encoder --data a.csv --output b.xlsx", ".csv or .jsonl"),

@@ -15,11 +15,16 @@ PICKLED_NAMES = {
     (metadata.__name__, "_MEM_FORMAT_ENCODING"),
     ("torch.serialization", "_get_layout"),
 }
-"""The private globals that a pickled DCP index refers to."""
+"""The private globals that a pickled DCP index refers to, and that its unpickler must therefore allow."""
 
 
 def new_index(tensors: dict[str, Any], places: dict[Any, Any]) -> metadata.Metadata:
-    """Return a DCP index. In torch 2.8 it has no version."""
+    """Return a DCP index. In torch 2.8 it has no version.
+
+    Args:
+        tensors: The `TensorStorageMetadata` of each tensor, by name.
+        places: The `StorageInfo`, with the file, the offset and the length, for each `MetadataIndex`.
+    """
     index = metadata.Metadata(tensors, storage_data=places, storage_meta=metadata.StorageMeta())
     index.version = getattr(filesystem, "CURRENT_DCP_VERSION", None)
     return index

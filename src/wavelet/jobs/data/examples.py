@@ -103,6 +103,7 @@ class DataRequest:
         for_images: Whether the model is known to take images. Their column then has the role ``text``.
         must_match: Whether each of the `conditions` must match a row.
         recorded_conditions: Those of the `conditions` that come from a saved model's training.
+        is_input_recorded: Whether the option for the text or image comes from a saved model's training.
         task: ``"classification"``, ``"regression"`` or ``"lm"``, or None to let the columns decide.
         asked: The column or template that the user has named for each role.
         templates: The templates that must be rendered into new columns.
@@ -135,6 +136,7 @@ class DataRequest:
     for_images: bool
     must_match: bool
     recorded_conditions: Collection[str] = ()
+    is_input_recorded: bool = False
 
     @classmethod
     def of(

@@ -111,7 +111,7 @@ def images_in(records: Sequence[Record], column: str, tables: Collection[Path]) 
     return [folder / name for name in listed]
 
 
-def check_namesakes(images: Sequence[ImageSource], template: str, table: Path, *, stops: bool = False) -> None:
+def check_namesakes(images: Sequence[ImageSource], template: str, table: Path, *, stops: bool) -> None:
     """Warn if a template such as ``train/{id}.jpg`` is used for other data whose files ``test/`` has as well.
 
     With ``stops``, raise a ValueError instead, which offers the template for each of the two folders.

@@ -44,13 +44,13 @@ class InputReader:
 
     Args:
         trained_on: The columns of the training data, which are preferred to other usual names.
-        is_text_named: Whether the user has named the text or image for this data, and not only for training.
         request: The options for reading. They name the columns (``asked``), the templates and the rows to drop, and say
             whether the model takes images.
     """
 
-    def __init__(self, request: DataRequest, *, trained_on: Columns, is_text_named: bool) -> None:
-        self._request, self._trained_on, self._is_text_named = request, trained_on, is_text_named
+    def __init__(self, request: DataRequest, *, trained_on: Columns) -> None:
+        self._request, self._trained_on = request, trained_on
+        self._is_text_named = not request.is_input_recorded  # for this data, and not only for training
         self._wanted = request.wanted()._replace(whole_lines=True, keeps_blank_rows=not request.for_images)
         self._needs_pair = bool(trained_on.pair or request.asked.pair)
 

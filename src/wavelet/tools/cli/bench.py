@@ -1,4 +1,7 @@
-"""`wavelet bench`: compares Wavelet with the plain loop and with data parallelism, job by job."""
+"""`wavelet bench`: compares Wavelet with the plain loop and with data parallelism, job by job.
+
+Without ``--device``, it runs on the CPU. ``--json`` names a file for the results, which ``--force`` may replace.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""`wavelet evaluate` and `wavelet predict`, which use a trained model."""
+"""`wavelet evaluate` and `wavelet predict`, which use a trained model.
+
+Without ``--device``, the model runs on the CPU. The commands also take the data options in `EVALUATE_OPTIONS` and
+`PREDICT_OPTIONS`, whose values arrive in the context variable `FINE_TUNING`.
+"""
 
 from __future__ import annotations
 

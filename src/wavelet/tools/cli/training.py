@@ -43,7 +43,7 @@ _ALIKE = (
     "each rank samples of its own, as torch.utils.data.DistributedSampler does."
 )
 _STEPS_TO_TELL_CLASSES = 10
-"""A new head often predicts one class at first. After about so many steps, a sound pretrained model no longer does."""
+"""A new head often predicts one class at first. This guess at how long that lasts only chooses the advice."""
 
 
 @dataclass(frozen=True)

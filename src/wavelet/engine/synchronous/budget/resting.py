@@ -48,7 +48,12 @@ class Resting(NamedTuple):
         accumulates: bool,
         fused: bool,
     ) -> Resting:
-        """Count the resting memory. With ``accumulates``, gradients count twice, as the earlier ones are set aside."""
+        """Count the resting memory.
+
+        Args:
+            accumulates: Whether gradients count twice, as the earlier ones are set aside.
+            fused: Whether the engine makes the optimizer step, with a fused kernel where it can.
+        """
         parameters = sum(map(bytes_of, model.parameters))
         gradients = _gradient_bytes(model, accumulates=accumulates)
         buffers = sum(bytes_of(buffer) for buffer in model.buffers.values() if buffer is not None)

@@ -1,0 +1,50 @@
+"""Records runs of `wavelet train` on Hugging Face classifiers, with their models, data and later losses.
+
+PYTHONPATH=SOURCE_OF_THE_RELEASE python -m tests.compat.classifiers tests/compat/releases/VERSION-classifiers.tar.xz
+"""
+
+import json
+import os
+import sys
+import tarfile
+import tempfile
+from pathlib import Path
+
+import transformers as hf
+from PIL import Image
+
+from wavelet.tools.cli.app import run
+
+from . import fine_tuning
+
+SAVED_AT, NUM_STEPS = 2, 6
+DATA = {"texts": "texts/data.csv", "images": "images/data"}
+
+
+def losses_of(kind, num_steps, options=""):
+    command = f"train {kind}/model --data {DATA[kind]} --waves 1 --batch-size 8 --lr-warmup 3 --steps {num_steps}"
+    assert run(f"{command} {options} --json result.json --force".split()) == 0
+    result = Path("result.json")
+    losses = json.loads(result.read_text())["losses"]
+    result.unlink()
+    return losses
+
+
+def record():
+    fine_tuning.text_classifier(Path("texts"))
+    without_dropout = {"hidden_dropout_prob": 0.0, "attention_probs_dropout_prob": 0.0}  # masks differ by platform
+    hf.AutoConfig.from_pretrained("texts/model", **without_dropout).save_pretrained("texts/model")
+    fine_tuning.image_classifier(Path("images"))
+    for number, path in enumerate(sorted(Path("images/data/good").iterdir())):
+        Image.new("I;16", (16, 16), 100 * number).save(path)  # 12 bits, which the releases after 0.6.0 brighten
+    for kind in DATA:
+        Path(kind, "losses.json").write_text(json.dumps(losses_of(kind, NUM_STEPS)))
+        losses_of(kind, SAVED_AT, f"--save {kind}/run")
+
+
+if __name__ == "__main__":
+    with tarfile.open(sys.argv[1], "w:xz") as archive, tempfile.TemporaryDirectory() as folder:
+        os.chdir(folder)
+        record()
+        for name in DATA:
+            archive.add(name)
