@@ -52,6 +52,28 @@ def test_the_result_comes_first(fields, line):
     assert str(wavelet.Schedule(**{"name": "serial", "reason": "microbatches would not be faster", **fields})) == line
 
 
+def test_a_loss_that_wraps_the_forward_is_told_so():
+    def wrapping(model, batch):  # as MatryoshkaLoss of sentence-transformers does
+        original = model.forward
+        model.forward = lambda *inputs: original(*inputs) / 2
+        try:
+            return next_token(model, batch)
+        finally:
+            model.forward = original
+
+    assert "the loss function replaces the model's method 'forward'" in str(schedule_of(wrapping, texts()))
+
+
+def test_a_cause_that_also_stops_the_kernels_is_printed_once():
+    cause = "the loss function runs a backward of its own"
+    notes = [
+        f"fast {name} is off because the batch could not be audited, as {cause}" for name in ("attention", "dropout")
+    ]
+    line = str(wavelet.Schedule("serial", reason="; ".join([cause, *notes])))
+    assert line.endswith(f"): {cause}, so the faster kernels could not be audited either")
+    assert all(note in str(wavelet.Schedule("serial", reason="; ".join(["a hook", *notes]))) for note in notes)
+
+
 @pytest.mark.parametrize(("batches", "is_printed"), [(1, True), (4, False)])
 def test_whole_batches_that_the_options_ask_for_are_no_obstacle_once_they_overlap(batches, is_printed):
     reason = schedule_of(next_token, texts(), microbatches=1).reason

@@ -23,6 +23,10 @@ _CONCLUSIONS = {
     r"microbatches would not be faster": "this batch should be fastest without splitting",
     r"nothing is skipped because": "no further tokens are skipped because",
     r"activations that would be skipped": r"\g<0>, such as those of the padding",
+    r"the forward changes 'forward'": "the loss function replaces the model's method 'forward'",
+    rf"{_AT_START}([^;]+)(?:; [^;]+ is off because the batch could not be audited, as \1(?=;|$)){{2,}}": (
+        r"\1, so the faster kernels could not be audited either"
+    ),
 }
 """Maps the pattern of a check's finding to its consequence for the user.
 
@@ -32,6 +36,13 @@ WHOLE_BY_OPTIONS = "the options ask for whole batches"
 _PASSED = "the gradient check passed"
 _WOULD_NOT_PAY = ("microbatches would not be faster", "too few tokens can be skipped")
 """Findings that are not printed if the batch gains anyway, since the user cannot act on them."""
+
+
+def reworded_for_user(reason: str) -> str:
+    """Replace the checks' findings in a schedule's reason by their consequences."""
+    for finding, conclusion in _CONCLUSIONS.items():
+        reason = re.sub(finding, conclusion, reason)
+    return reason
 
 
 class Action(NamedTuple):
@@ -149,9 +160,7 @@ class Schedule:
         waves = "1 wave" if self.waves == 1 else f"{self.waves} waves"
         gains = self._gains()
         findings = " ".join(self.reason.split()).split("; ")
-        reason = "; ".join(finding for finding in findings if self._is_in_the_way(finding))
-        for finding, conclusion in _CONCLUSIONS.items():
-            reason = re.sub(finding, conclusion, reason)
+        reason = reworded_for_user("; ".join(finding for finding in findings if self._is_in_the_way(finding)))
         result = f"{', '.join(gains) or 'no work saved'} ({batches}, {waves})"
         return f"{result}: {reason}" if reason else result
 

@@ -19,7 +19,6 @@ from tests.emulated_cuda.worker import skip_without_emulation
 from tests.exchange import ranks
 from tests.support.logs import Log
 from tests.support.models import assert_same
-from tests.support.texts import classify
 from tests.support.torch_versions import fully_shard
 from wavelet._utils._torch.patches import PATCHES
 from wavelet.devices import allocator
@@ -132,7 +131,6 @@ def test_no_update_is_left_pending_on_a_torch_that_bypasses_the_patch():
 def wrap_in_ddp(rank, size):
     scenario = WithoutOptimizations(rank)
     scenario.model = nn.parallel.DistributedDataParallel(scenario.model, find_unused_parameters=True)
-    scenario.loss = lambda model, batch: classify(getattr(model, "module", model), batch)
     with scenario.engine() as engine:
         train(scenario, engine, range(3))
         assert not any(map(is_withheld, scenario.weights))
