@@ -135,7 +135,7 @@ def wrap_in_ddp(rank, size):
         train(scenario, engine, range(3))
         assert not any(map(is_withheld, scenario.weights))
     assert "DistributedDataParallel wraps the model" in engine.schedule.explain()
-    assert_same(scenario.weights, weights_after(rank, 3))
+    torch.testing.assert_close(scenario.weights, weights_after(rank, 3))  # other buckets round the norm differently
 
 
 def test_a_model_in_ddp_is_updated_within_the_call():

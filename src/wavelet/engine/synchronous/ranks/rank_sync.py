@@ -297,7 +297,8 @@ class RankSync(ExchangeRuntime):
         self._turns.changed()
 
     def add_gradient_listener(self, wave: int, listener: Callable[[int], None]) -> None:
-        if wave == self._wave:
+        # DDP reads and replaces gradients until the backward ends, so the exchange must not take any before that.
+        if wave == self._wave and not self._model.wrappers:
             self._listener = listener
 
     def loss_counts(self) -> Mapping[str, float]:
