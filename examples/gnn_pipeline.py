@@ -117,8 +117,12 @@ def main():
 
 
 def draw(curves, path):
-    """What was right over the epochs."""
-    from matplotlib.figure import Figure
+    """Plot the accuracy over the epochs."""
+    try:
+        from matplotlib.figure import Figure
+    except ImportError:
+        print("To get a picture too, pip install matplotlib.")
+        return
 
     figure = Figure(figsize=(6, 3.5), layout="constrained")
     axes = figure.subplots()
@@ -131,6 +135,7 @@ def draw(curves, path):
     )
     axes.legend()
     figure.savefig(path, dpi=150)
+    print(f"The picture is written to {path}.")
 
 
 if __name__ == "__main__":

@@ -119,8 +119,12 @@ def main():
 
 
 def draw(videos, path):
-    """Three frames of each."""
-    from matplotlib.figure import Figure
+    """Plot three frames of each video."""
+    try:
+        from matplotlib.figure import Figure
+    except ImportError:
+        print("To get a picture too, pip install matplotlib.")
+        return
 
     figure = Figure(figsize=(6, 6.6), layout="constrained")
     axes = figure.subplots(3, 3)
@@ -130,6 +134,7 @@ def draw(videos, path):
             place.set_axis_off()
         row[1].set_title(name, fontsize=10)
     figure.savefig(path, dpi=150)
+    print(f"The picture is written to {path}.")
 
 
 if __name__ == "__main__":

@@ -77,3 +77,10 @@ def test_parts_of_a_video_are_the_whole(every_nth):
         for far, (apart, overlapping) in run(_video, size):
             assert max(far) < 1e-5
             assert overlapping < 0.1 < apart * 2
+
+
+@pytest.mark.parametrize("name", ["gnn_pipeline", "latent_parallel"])
+def test_an_example_ends_well_without_matplotlib(name, monkeypatch, capsys):
+    monkeypatch.setitem(sys.modules, "matplotlib.figure", None)
+    example(name).draw({}, "unwritten.png")
+    assert "pip install matplotlib" in capsys.readouterr().out

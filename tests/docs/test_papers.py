@@ -19,7 +19,7 @@ _, STRATEGIES, OTHERS, _ = (ROOT / "docs/papers.md").read_text(encoding="utf-8")
 PRINTED = {
     "cluster.toml": "DDP",
     "2": "pipelines of 2",
-    "2GiB": "Shards on 2 ranks",
+    "52MiB": "are gathered twice",
     "my_job.py": "Stable learning rate",
     "balanced_batches.py": "BalancedBatches: the updates wait",
     "gnn_pipeline.py": "16 chunks",

@@ -72,7 +72,10 @@ class PartialSyncPlan:
             number = f"{first}–{others[-1]}" if others else f"{first}"
             own = sorted({*layers} - {*extra})
             table.row(number, ranges(own, 22), ranges(extra, 12), _milliseconds(sent), _milliseconds(waits))
-        return as_text(table) + "Layers are counted from 0 in backward order. A long list ends with its length.\n"
+        return as_text(table) + (
+            "Layers are counted from 0 in backward order. A long list ends with its length.\n"
+            "The column 'again' has any layers that are sent an extra time on an idle link.\n"
+        )
 
 
 def partial_sync(

@@ -101,6 +101,7 @@ class ShardingPlan:
             table.row(shard.name, f"{shard.size / 2**20:.2f}", how + slices)
         now, most = (f"{significant(1e3 * seconds, 3)} ms" for seconds in (self.seconds, self.most_seconds))
         return as_text(table) + (
+            "Any other weights are gathered once for the whole step.\n"
             f"A rank holds about {self.peak_bytes / 2**20:,.0f} MiB at most. The exchanges of a step take {now}, and "
             f"{most} if all weights were gathered twice.\n"
         )

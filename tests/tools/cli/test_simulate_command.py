@@ -72,7 +72,7 @@ def test_profiles_that_earlier_versions_have_stored(wavelet, name):
 def test_a_model_that_must_be_divided(wavelet, described):
     done = wavelet("simulate", described, "--stages", 2, "--ranks", "2,4")
     assert (done.returncode, done.stderr) == (0, "")
-    for words in ("Samples/s, divided in 2", "1F1B", "4 ranks need more than"):
+    for words in ("Samples/s if the model needs 2 ranks", "1F1B", "4 ranks need more than"):
         assert words in done.stdout
     done = wavelet("simulate", described, "--stages", 3)
     assert done.returncode == 2

@@ -17,7 +17,7 @@ _SENTENCES = {
     Phase.IMPORTING: "Importing torch.",
     Phase.TOKENIZING: "Loading the tokenizer, and tokenizing the examples.",
     Phase.LOADING: "Loading the model.",
-    Phase.BUILDING_KERNELS: "Building kernels for this machine. Later runs reuse them.",
+    Phase.BUILDING_KERNELS: "Compiling C++ code for this machine. Later runs reuse it.",
     Phase.CHECKING: "Checking which work this loss lets Wavelet skip or split.",
     Phase.MEASURING: "Measuring the memory of a step.",
     Phase.AUDITING: "Auditing the gradient against the plain loop's. Audits become rarer as the run goes on.",

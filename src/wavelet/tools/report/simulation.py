@@ -89,8 +89,8 @@ def areas_sentence(areas: Sequence[Area]) -> str:
 
 def divided_table(rates: Mapping[int, Mapping[str, float]], stages: int) -> Table:
     """Return a table of samples per second, by method and number of ranks, for a model divided into ``stages``."""
-    numbers = list(map(str, rates))
-    table = Table(f"Samples/s, divided in {stages}", ("", *numbers), numbers=numbers)
+    numbers = [f"{num_ranks} ranks" for num_ranks in rates]
+    table = Table(f"Samples/s if the model needs {stages} ranks", ("", *numbers), numbers=numbers)
     for way in next(iter(rates.values())):
         table.row(way, *(significant(found[way]) for found in rates.values()))
     return table
@@ -99,8 +99,9 @@ def divided_table(rates: Mapping[int, Mapping[str, float]], stages: int) -> Tabl
 def epochs_sentence(to_pay: float, num_ranks: int, stages: int) -> str:
     """Say when a pipeline beats data parallelism. ``to_pay`` is the ratio of epochs at which the two break even."""
     return (
-        f"If a rank can hold the model, pipelines of {stages} are sooner done than data parallelism where {num_ranks} "
-        f"ranks need more than {to_pay:.2f} times the epochs of {num_ranks // stages}."
+        f"If one rank can hold the model, pipelines of {stages} stages can keep the smaller global batch of "
+        f"{num_ranks // stages} ranks. They finish before data parallelism if the larger batches of {num_ranks} ranks "
+        f"need more than {to_pay:.2f} times as many epochs."
     )
 
 
