@@ -18,7 +18,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 LOGS = ROOT / "build" / "bench"
-LAST_RELEASE = "58ef0df6"
+LAST_RELEASE = "1bd7f626"
 
 _BESIDE_RELEASE = f"benchmarks/speed/last_release/run.py {LAST_RELEASE} DATA"
 _BETWEEN_AUDITS = f"{_BESIDE_RELEASE} --between-checks --rounds 20 --cases"
