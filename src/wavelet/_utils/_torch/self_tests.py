@@ -21,6 +21,7 @@ from torch.utils.checkpoint import CheckpointFunction, checkpoint
 from wavelet._utils._torch.autograd import has_hooks, is_recomputed
 from wavelet._utils._torch.collectives import noticing_collectives
 from wavelet._utils._torch.compiler import noticing_compiled_calls
+from wavelet._utils._torch.ddp_calls import noticing_ddp_calls
 from wavelet._utils._torch.interception import intercepting, is_out_of_reach, saved_tensor_hooks, without_modes
 from wavelet._utils._torch.lookups import AwaitsUpdate, updating_on_lookup
 from wavelet._utils._torch.modules import watching_modules
@@ -251,6 +252,15 @@ def _sees_lookups() -> bool:
     return len(calls) == len(fetched)
 
 
+def _sees_ddp_calls() -> bool:
+    """A real DDP module would need a process group. An uninitialized one raises just after the notice."""
+    called: list[nn.Module] = []
+    wrapper: Any = object.__new__(nn.parallel.DistributedDataParallel)
+    with noticing_ddp_calls(called.append), suppress(AttributeError):
+        wrapper.forward()
+    return bool(called)
+
+
 MICROBATCHES = (
     Interface("notice uses of the random state", _sees_the_random_state),
     Interface("notice which modules are called", _sees_module_calls),
@@ -269,6 +279,7 @@ CHANNELS_LAST = (
     Interface("see which activations a forward keeps", _sees_held_tensors),
 )
 SECOND_WAVE = (Interface("see whether a backward recomputes activations", _sees_saved_tensor_hooks),)
+SENDING_EARLY = (Interface("notice that the loss calls a DDP module", _sees_ddp_calls),)
 EXACT_WAVES = (Interface("notice that a weight is fetched from its module", _sees_lookups),)
 ASYNCHRONOUS_WAVES = (Interface("notice when a recomputation begins", _sees_recomputation_begin),)
 """The interfaces that each feature needs."""

@@ -88,6 +88,7 @@ def _interfaces() -> Iterator[Diagnosis]:
         "microbatches": (self_tests.MICROBATCHES, "A batch can be split."),
         "skipping and faster kernels": (self_tests.FAST_PATH, "Padding and unread tokens need not be computed."),
         "second wave": (self_tests.SECOND_WAVE, "A backward can run beside the next forward."),
+        "early all-reduce": (self_tests.SENDING_EARLY, "An all-reduce can overlap the backward."),
         "exact waves": (self_tests.EXACT_WAVES, "An all-reduce can overlap the next forward."),
         "asynchronous waves": (self_tests.ASYNCHRONOUS_WAVES, "The asynchronous update rules can run."),
     }

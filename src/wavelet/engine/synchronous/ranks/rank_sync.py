@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any
 
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from wavelet._utils._torch import self_tests
+from wavelet._utils._torch.ddp_calls import noticing_ddp_calls
 from wavelet._utils._torch.tensors import version_of
 from wavelet._utils.text.warnings import TrainingWarning, warn
 from wavelet.devices.fingerprint import fingerprints
@@ -85,6 +87,16 @@ class RankSync(ExchangeRuntime):
         self.remember_weights()
         exchange.attach(Setting.of(self))
         exchange.watch(self._describe, self._turns.fail)
+        for wrapper in model.wrappers:
+            self.give_way_to(wrapper)
+
+    def give_way_to(self, wrapper: nn.Module) -> None:
+        """From now on, send nothing during a backward if this DDP module has any of the model's parameters.
+
+        DDP reads and replaces gradients until the backward ends, so the exchange must not take any before that.
+        """
+        if any(id(parameter) in self._indexes for parameter in wrapper.parameters()):
+            self._listener = None
 
     def peers(self, batch: Any, on_begin: Callable[[], None] | None, *, sends: bool) -> ExchangePeers:
         """Return the hooks through which the attempts at one batch communicate."""
@@ -297,8 +309,7 @@ class RankSync(ExchangeRuntime):
         self._turns.changed()
 
     def add_gradient_listener(self, wave: int, listener: Callable[[int], None]) -> None:
-        # DDP reads and replaces gradients until the backward ends, so the exchange must not take any before that.
-        if wave == self._wave and not self._model.wrappers:
+        if wave == self._wave and not self_tests.obstacle(self_tests.SENDING_EARLY):
             self._listener = listener
 
     def loss_counts(self) -> Mapping[str, float]:
@@ -351,11 +362,15 @@ class ExchangePeers(Peers):
     def on_complete(self) -> Callable[[Tensor], None] | None:
         return self._ranks.on_complete if self.sends else None
 
-    def forward(self) -> AbstractContextManager[Any]:
-        if not self._ranks.pending:
-            return nullcontext()
-        self._has_overlapped_update = True
-        return self._ranks.pending.forward()
+    @contextmanager
+    def forward(self) -> Iterator[None]:
+        with ExitStack() as stack:
+            if self.on_complete() is not None:  # the loss may call the model through a wrapper of its own
+                stack.enter_context(noticing_ddp_calls(self._ranks.give_way_to))
+            if self._ranks.pending:
+                self._has_overlapped_update = True
+                stack.enter_context(self._ranks.pending.forward())
+            yield
 
     def inspect(self, loss: Tensor) -> None:
         if self._has_overlapped_update and loss.isnan().any():
