@@ -30,4 +30,4 @@ def _noticed(original: Callable[..., Any]) -> Callable[..., Any]:
     return pre_forward
 
 
-_PATCH = NoticingPatch("DDP calls", _install)
+_PATCH = NoticingPatch("ddp calls", _install)
