@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import nn
 
-from wavelet.devices.fingerprint import fingerprints, folded
+from wavelet.devices.fingerprint import fingerprints, weighted_sums
 from wavelet.devices.gradients import add_, all_finite, divide_, mean_of_window, take_gradients
 
 quick = settings(max_examples=60, deadline=None, derandomize=True)
@@ -123,7 +123,9 @@ dtypes = st.sampled_from(
 
 
 def on_a_gpu(tensors):
-    return folded([torch.view_as_real(each).flatten() if each.is_complex() else each.flatten() for each in tensors])
+    return weighted_sums(
+        [torch.view_as_real(each).flatten() if each.is_complex() else each.flatten() for each in tensors]
+    )
 
 
 @pytest.mark.parametrize("numbers", [fingerprints, on_a_gpu])

@@ -24,23 +24,23 @@ def fingerprints(tensors: Sequence[Tensor]) -> list[int]:
     """
     flats = [_flat(tensor) for tensor in tensors]
     if flats and not flats[0].is_cpu:
-        return folded(flats)
+        return weighted_sums(flats)
     return [zlib.crc32(flat.view(torch.uint8).numpy().data) for flat in flats]
 
 
-def folded(flats: Sequence[Tensor]) -> list[int]:
+def weighted_sums(flats: Sequence[Tensor]) -> list[int]:
     """Hash each flat tensor as a table of 1,024 integer columns, by position-weighted row and column sums (mod 2⁶⁴).
 
     This takes two kernel launches for each large tensor, and a few for all small tensors together.
     """
     # Do not view the data as 64-bit integers, since two changed top bits would cancel modulo 2⁶⁴.
-    whole = [flat.view({1: torch.uint8, 2: torch.int16}.get(flat.element_size(), torch.int32)) for flat in flats]
-    rows = [len(numbers) // _COLUMNS for numbers in whole]
-    rests = [numbers[_COLUMNS * count :].view(torch.uint8) for numbers, count in zip(whole, rows, strict=True)]
+    integers = [flat.view({1: torch.uint8, 2: torch.int16}.get(flat.element_size(), torch.int32)) for flat in flats]
+    rows = [len(numbers) // _COLUMNS for numbers in integers]
+    rests = [numbers[_COLUMNS * count :].view(torch.uint8) for numbers, count in zip(integers, rows, strict=True)]
     bytes_left = torch.cat(rests).long().split([len(rest) for rest in rests])
     sums: list[Tensor] = []
     ends = [0]
-    for numbers, count, rest in zip(whole, rows, bytes_left, strict=True):
+    for numbers, count, rest in zip(integers, rows, bytes_left, strict=True):
         table = numbers[: _COLUMNS * count].view(-1, _COLUMNS)
         parts = [table.sum(0, dtype=torch.int64), table.sum(1, dtype=torch.int64), rest] if count else [rest]
         sums += parts

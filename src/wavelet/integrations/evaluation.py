@@ -123,8 +123,8 @@ def split_option(options: Mapping[str, Any]) -> tuple[bool, dict[str, Any]]:
     Raises:
         ValueError: The option is neither True nor False.
     """
-    of_engine = dict(options)
-    is_fast = of_engine.pop(OPTION, True)
+    engine_options = dict(options)
+    is_fast = engine_options.pop(OPTION, True)
     if not isinstance(is_fast, bool):
         raise ValueError(f"{OPTION}={is_fast!r} makes no sense: use True or False.")
-    return is_fast, of_engine
+    return is_fast, engine_options

@@ -250,8 +250,12 @@ def recording_logs(module: Any, runtime: Runtime, recording: Recording) -> Itera
         logging = {name: recording.postponed_log(name, getattr(module, name)) for name in _LOGGING}
         stack.enter_context(replaced_attributes(module, **logging))
         if _replaces_metrics(runtime, recording):
-            metrics = [each for each in module.named_modules() if isinstance(each[1], (Metric, MetricCollection))]
-            for metric, calls in [(each, _stand_ins(path, each, runtime, recording, stack)) for path, each in metrics]:
+            stand_ins = [
+                (metric, _stand_ins(path, metric, runtime, recording, stack))
+                for path, metric in list(module.named_modules())
+                if isinstance(metric, (Metric, MetricCollection))
+            ]
+            for metric, calls in stand_ins:
                 stack.enter_context(replaced_attributes(metric, **calls))
         with module.trainer.precision_plugin.train_step_context():
             yield

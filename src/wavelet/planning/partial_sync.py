@@ -81,5 +81,5 @@ def check_times(backward_seconds: Sequence[float], communication_seconds: Sequen
     """Raise a ValueError unless each layer has both times, and all times are finite and not negative."""
     if not len(backward_seconds) == len(communication_seconds) > 0:
         raise ValueError("give backward_seconds and communication_seconds one entry for each layer.")
-    if not all(0 <= each < math.inf for each in (*backward_seconds, *communication_seconds, *others)):
+    if not all(0 <= seconds < math.inf for seconds in (*backward_seconds, *communication_seconds, *others)):
         raise ValueError("all seconds must be finite and not negative.")

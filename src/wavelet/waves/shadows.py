@@ -101,11 +101,11 @@ class Shadows(EagerDispatchMode):
             self._copy_storage_of(dense, frozenset({layout.name}))
             generator = numpy.random.default_rng(0)  # torch's generator must not advance
             # Each token gets both signs, so that a maximum and a minimum both notice a single token.
-            of_features = torch.from_numpy(generator.choice([-1, 1], dense.shape[2:])).to(dense.dtype)
-            of_tokens = (torch.from_numpy(generator.choice([-1, 1], layout.size)) * ~layout.real).to(dense.dtype)
+            feature_signs = torch.from_numpy(generator.choice([-1, 1], dense.shape[2:])).to(dense.dtype)
+            token_signs = (torch.from_numpy(generator.choice([-1, 1], layout.size)) * ~layout.real).to(dense.dtype)
             magnitudes = torch.maximum(dense.amax((0, 1)), -dense.amin((0, 1)))
-            of_tokens = of_tokens.view(*layout.grid, *[1] * magnitudes.dim())
-            self._shadow_of(dense).addcmul_(of_tokens, of_features * magnitudes, value=OUTLIER_FACTOR)
+            token_signs = token_signs.view(*layout.grid, *[1] * magnitudes.dim())
+            self._shadow_of(dense).addcmul_(token_signs, feature_signs * magnitudes, value=OUTLIER_FACTOR)
 
     def has_any(self, arguments: Sequence[Any]) -> bool:
         """Whether any tensor among some arguments has a shadow."""
@@ -157,30 +157,30 @@ class Shadows(EagerDispatchMode):
         shadow_kwargs = {name: self._shadow_of(value) for name, value in kwargs.items()}
         result = delegate(func, *args, **kwargs)
         try:
-            of_shadows = func(*shadow_args, **shadow_kwargs)
+            shadow_result = func(*shadow_args, **shadow_kwargs)
         except (RuntimeError, IndexError):  # whether the operator raises depends on the padding
             self._note_read(paddings)
             return result
         if (undecided := _undecided_comparisons(func, args, shadow_args)) is not None:
-            of_shadows.copy_(torch.logical_xor(result, undecided))
-        self._compare(result, of_shadows, paddings)
+            shadow_result.copy_(torch.logical_xor(result, undecided))
+        self._compare(result, shadow_result, paddings)
         for storage in {target.untyped_storage() for target in written}:
             if storage in self._shadows and torch.equal(*self._both_copies(storage)):
                 del self._shadows[storage]
         return result
 
-    def _compare(self, result: Any, of_shadows: Any, paddings: frozenset[str]) -> None:
+    def _compare(self, result: Any, shadow_result: Any, paddings: frozenset[str]) -> None:
         """Keep the result for the shadows wherever it differs from the real result."""
-        if isinstance(result, (list, tuple)) and len(result) == len(of_shadows):
-            for pair in zip(result, of_shadows, strict=True):
+        if isinstance(result, (list, tuple)) and len(result) == len(shadow_result):
+            for pair in zip(result, shadow_result, strict=True):
                 self._compare(*pair, paddings)
         elif not isinstance(result, Tensor):
-            if result != of_shadows:
+            if result != shadow_result:
                 self._note_read(paddings)
-        elif not is_plain_memory(result) or _geometry_of(result) != _geometry_of(of_shadows):
+        elif not is_plain_memory(result) or _geometry_of(result) != _geometry_of(shadow_result):
             self._note_read(paddings)
-        elif result.untyped_storage() not in self._shadows and not torch.equal(result, of_shadows):
-            self._shadows[result.untyped_storage()] = _Shadow(of_shadows, paddings)
+        elif result.untyped_storage() not in self._shadows and not torch.equal(result, shadow_result):
+            self._shadows[result.untyped_storage()] = _Shadow(shadow_result, paddings)
 
     def _copy_storage_of(self, target: Tensor, paddings: frozenset[str]) -> None:
         """Make sure that a tensor which is about to get made-up values has a shadow."""

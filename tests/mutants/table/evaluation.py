@@ -13,11 +13,11 @@ BUFFERS = f"{TESTS}::test_buffers_get_the_plain_loops_bits"
 
 MUTANTS = [
     Mutant("evaluation-survivors", FAST_PATH, "self.ledger.verify_surviving_tensors()", "pass", f"{LATE}[a tensor]"),
-    Mutant("evaluation-number", SHADOWS, "result != of_shadows", "False", f"{LATE}[a number]"),
+    Mutant("evaluation-number", SHADOWS, "result != shadow_result", "False", f"{LATE}[a number]"),
     Mutant("evaluation-export", "waves/skipping/operators.py", "func in EXPORTS and", "False and", f"{LATE}[a list]"),
     Mutant("evaluation-write", SHADOWS, "self._copy_storage_of(target, paddings)", "pass", f"{LATE}[a write]"),
     Mutant(
-        "evaluation-shape", SHADOWS, "_geometry_of(result) != _geometry_of(of_shadows)", "False", f"{LATE}[a shape]"
+        "evaluation-shape", SHADOWS, "_geometry_of(result) != _geometry_of(shadow_result)", "False", f"{LATE}[a shape]"
     ),
     Mutant("evaluation-draw", SHADOWS, "_draws_random_numbers(func) or ", "", f"{LATE}[a random draw]"),
     Mutant("evaluation-ordering", SHADOWS, "name not in _ORDERINGS and ", "", f"{LATE}[a comparison]"),

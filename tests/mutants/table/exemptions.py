@@ -72,7 +72,7 @@ EXEMPTIONS = [
     Exemption("engine/synchronous/choosing/choice.py", "Split.whole(batch, refusal), schedules", REPORTS),
     Exemption("engine/synchronous/choosing/choice.py", "Split.whole(batch, refusal), schedule,", REPORTS),
     Exemption(CHOOSER, "BatchChoice.shortcut(context.batch, refusal)", SAVES_TIME),
-    Exemption(CHOOSER, "Split.whole(batch, of_fast_path or _NOT_WANTED)", "It follows the options."),
+    Exemption(CHOOSER, "Split.whole(batch, fast_path_refusal or _NOT_WANTED)", "It follows the options."),
     Exemption(
         CHOOSER,
         "return Split.whole(batch, refusal), verdict",

@@ -57,7 +57,9 @@ MUTANTS = [
         "return self.descent(source)",
         f"{MOVED}[index_add]",
     ),
-    Mutant("lineage-copy", LINEAGE, " and self.descent(target) in (None, of_source)", "", f"{TWO_TEXTS}[padded-copy]"),
+    Mutant(
+        "lineage-copy", LINEAGE, " and self.descent(target) in (None, source_descent)", "", f"{TWO_TEXTS}[padded-copy]"
+    ),
     Mutant("lineage-union", LINEAGE, "if not layout.skips_tokens_of(other):", "if True:", f"{TWO_TEXTS}[padded-sum]"),
     Mutant(
         "lineage-union-in-place",

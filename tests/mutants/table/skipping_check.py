@@ -44,7 +44,7 @@ MUTANTS = [
     Mutant(
         "audit-small-parameter",
         OUTCOME,
-        "max(overall, of_parameter)",
+        "max(overall, parameter_error)",
         "overall",
         f"{SKIPPING_GUARDS}::test_the_check_keeps_all_tokens[small parameter]",
     ),

@@ -85,10 +85,9 @@ class LocalCollectives(TorchDispatchMode):
 def _in_place(func: Any, args: Any, *, varies: bool) -> Any:
     schema = schema_of(func)
     given = {argument.name: tree_leaves(value) for argument, value in zip(schema.arguments, args, strict=False)}
-    inputs, outputs = (
-        [each for name, values in given.items() if name.startswith(kind) for each in values if isinstance(each, Tensor)]
-        for kind in ("input", "output")
-    )
+    tensors = [(name, value) for name, values in given.items() for value in values if isinstance(value, Tensor)]
+    inputs = [tensor for name, tensor in tensors if name.startswith("input")]
+    outputs = [tensor for name, tensor in tensors if name.startswith("output")]
     for target in given["tensors"] if func.__name__.startswith("recv") else outputs:
         _fill(target, inputs[0] if inputs else target.new_zeros(1))
         if varies and inputs and inputs[0].numel() and target.is_floating_point():

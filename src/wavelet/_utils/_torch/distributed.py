@@ -21,7 +21,7 @@ def default_timeout() -> timedelta | None:
     """Return the timeout of the default process group's collectives, or None if no backend exposes it."""
     world: Any = dist.group.WORLD
     options = (getattr(world._get_backend(device), "options", None) for device in world._device_types)
-    return max((each._timeout for each in options if hasattr(each, "_timeout")), default=None)  # type: ignore[union-attr]
+    return max((option._timeout for option in options if hasattr(option, "_timeout")), default=None)  # type: ignore[union-attr]
 
 
 def broadcast_coalesced(tensors: Sequence[torch.Tensor]) -> None:

@@ -112,7 +112,9 @@ def reduces_each_backward(model: nn.Module) -> bool:
         for group in groups
         for parameter in group.fsdp_params
     )
-    is_on = all(each.reduce_grads and each.all_reduce_grads and each._partial_reduce_output is None for each in groups)
+    is_on = all(
+        group.reduce_grads and group.all_reduce_grads and group._partial_reduce_output is None for group in groups
+    )
     return is_on and not any(held) and not _is_finalized_manually(model)
 
 
@@ -135,7 +137,11 @@ def can_gather(model: Any) -> bool:
         and not _is_finalized_manually(model)
         and not any(state._is_root for state in others)
         and not any(state._mp_policy.param_dtype or state._mp_policy.output_dtype for state in states)
-        and not any(each.is_dtensor or each.offload_to_cpu for group in _groups(model) for each in group.fsdp_params)
+        and not any(
+            parameter.is_dtensor or parameter.offload_to_cpu
+            for group in _groups(model)
+            for parameter in group.fsdp_params
+        )
     )
 
 
@@ -184,7 +190,8 @@ def _is_finalized_manually(model: nn.Module) -> bool:
 
 
 def _states(model: Any) -> list[Any]:
-    return list(dict.fromkeys(each._get_fsdp_state() for each in model.modules() if hasattr(each, "_get_fsdp_state")))
+    states = (module._get_fsdp_state() for module in model.modules() if hasattr(module, "_get_fsdp_state"))
+    return list(dict.fromkeys(states))
 
 
 def _groups(model: nn.Module) -> list[Any]:

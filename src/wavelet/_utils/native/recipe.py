@@ -65,7 +65,8 @@ def this_platform() -> Platform | None:
     machine = platform.machine().lower().replace("arm64", "aarch64")
     if sys.platform == "win32":  # the machine may be an Arm that emulates x86-64 for this Python
         machine = sysconfig.get_platform().replace("win-amd64", "x86_64")
-    return next((each for each in PLATFORMS.values() if (each.system, each.machine) == (sys.platform, machine)), None)
+    matches = (known for known in PLATFORMS.values() if (known.system, known.machine) == (sys.platform, machine))
+    return next(matches, None)
 
 
 def kernel_sources() -> list[Path]:

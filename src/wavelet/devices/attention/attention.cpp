@@ -609,7 +609,8 @@ class Task {
     const Left values = from_key(space_.values, first_key).as_left();
     multiply(values, space_.output_gradients, gradients, {num_keys, num_columns, value_size});
     for (int column = 0; column < num_columns; column += kLanes) differentiate_softmax(block, column);
-    for_each_pair(block, call_.bias_gradient, gradients, [](float& of_bias, float of_score) { of_bias = of_score; });
+    for_each_pair(block, call_.bias_gradient, gradients,
+                  [](float& grad_bias, float grad_score) { grad_bias = grad_score; });
 
     const Left keys = from_key(space_.keys, first_key).transposed();
     multiply(keys, gradients, space_.result, {key_size, num_columns, num_keys});

@@ -8,8 +8,8 @@
 //    thread folds the gradients of whole images.
 //
 // `call` has the channels-last tensors and their sizes. `size` is the side of a filter, and a tap is one position in a
-// filter. In a backward, `output` is the output's gradient, and `of_input` and `of_weight` receive the gradients. With
-// `statistics`, the convolution's input is recomputed by applying a BatchNorm and a ReLU to `input`.
+// filter. In a backward, `output` is the output's gradient, and `grad_input` and `grad_weight` receive the gradients.
+// With `statistics`, the convolution's input is recomputed by applying a BatchNorm and a ReLU to `input`.
 //
 // convolution.py is the only caller. Nothing is allocated here.
 
@@ -116,7 +116,7 @@ int64_t size_of_block(const Call& call) {
   return is_pointwise(call) && !call.statistics ? 0 : kBlockRows * window_size(call);
 }
 
-int64_t size_of_sum(const Call& call) { return call.of_weight ? call.out_channels * window_size(call) : 0; }
+int64_t size_of_sum(const Call& call) { return call.grad_weight ? call.out_channels * window_size(call) : 0; }
 
 int64_t offset_of_share(const Call& call, int64_t share) {
   const int64_t panels = weight_depth(call) * round_up(weight_width(call), kPanel);
@@ -174,7 +174,7 @@ void add_up_sums(const Call& call) {
   const int64_t term_stride = is_sum_transposed(call) ? call.out_channels : 1;
   for_each_share(call.team, {0, call.out_channels}, [&](Range outputs, int64_t) {
     for (int64_t output = outputs.begin; output < outputs.end; output++) {
-      float* filter = call.of_weight + output * window;
+      float* filter = call.grad_weight + output * window;
       std::fill_n(filter, window, 0.f);
       for (int64_t share = 0; share < call.team.num_threads; share++) {
         const float* sum = call.workspace + offset_of_share(call, share) + size_of_block(call) + output * output_stride;
@@ -233,7 +233,7 @@ FLATTENED const float* unfold(const Call call, Range rows, float* block) {
 FLATTENED void fold(const Call call, Range rows, const float* block) {
   const auto add = [=](int64_t in_block, int64_t in_images, int64_t count) {
     for (int64_t index = 0; index < count; index += kLanes) {
-      float* total = call.of_input + in_images + index;
+      float* total = call.grad_input + in_images + index;
       store(total, load(total, count - index) + load(block + in_block + index, count - index), count - index);
     }
   };
@@ -256,15 +256,15 @@ void differentiate(const Call& call, Range rows, Range next, float* block) {
   const float* gradient = call.output + rows.begin * call.out_channels;
   const Prefetcher next_gradient{call.output + next.begin * call.out_channels,
                                  call.output + next.end * call.out_channels};
-  if (call.of_input) {
-    float* target = is_pointwise(call) ? call.of_input + rows.begin * call.channels : block;
-    multiply_by_weight(call, gradient, target, rows.size(), call.of_weight ? input_of(call, rows) : next_gradient);
+  if (call.grad_input) {
+    float* target = is_pointwise(call) ? call.grad_input + rows.begin * call.channels : block;
+    multiply_by_weight(call, gradient, target, rows.size(), call.grad_weight ? input_of(call, rows) : next_gradient);
   }
-  if (call.of_input && !is_pointwise(call)) {
-    std::fill(call.of_input + end_of_input(call, rows.begin), call.of_input + end_of_input(call, rows.end), 0.f);
+  if (call.grad_input && !is_pointwise(call)) {
+    std::fill(call.grad_input + end_of_input(call, rows.begin), call.grad_input + end_of_input(call, rows.end), 0.f);
     fold(call, rows, block);
   }
-  if (call.of_weight) {
+  if (call.grad_weight) {
     add_to_sum(call, unfold(call, rows, block), gradient, block + size_of_block(call), rows.size(), next_gradient);
   }
 }
@@ -294,11 +294,11 @@ extern "C" int64_t wavelet_blocks_workspace(const Call* call) { return offset_of
 
 // No size may be zero, and the padding is at most half the window's size. Only single pixels may have statistics.
 extern "C" void wavelet_blocks(const Call* call) {
-  if (call->operation == kConvolve || call->of_input) pack_weight(*call);
+  if (call->operation == kConvolve || call->grad_input) pack_weight(*call);
   const int64_t pixels = call->out_height * call->out_width;
-  const int64_t unit = call->of_input && !is_pointwise(*call) ? pixels : 1;
+  const int64_t unit = call->grad_input && !is_pointwise(*call) ? pixels : 1;
   for_each_share(call->team, {0, call->images * pixels / unit}, [&](Range units, int64_t share) {
     run_share(*call, {units.begin * unit, units.end * unit}, share);
   });
-  if (call->of_weight) add_up_sums(*call);
+  if (call->grad_weight) add_up_sums(*call);
 }

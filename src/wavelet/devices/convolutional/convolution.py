@@ -34,7 +34,7 @@ class NativeConvolution(ImageLibrary):
     trial_filters: ClassVar[tuple[int, int]]
     """The number of filters in the self-test, and the channels of each filter."""
     structure = call_structure(
-        ("input", "weight", "bias", "output", "of_input", "of_weight", "statistics"),
+        ("input", "weight", "bias", "output", "grad_input", "grad_weight", "statistics"),
         (*WINDOW_FIELDS, "out_channels"),
         ("lowest", "highest"),
     )
@@ -66,7 +66,7 @@ class NativeConvolution(ImageLibrary):
         grad_input = empty_images(*images.shape) if needs_images else None
         grad_weight = weight.new_empty(weight.shape) if needs_weight else None
         operands = {"input": channels_last(images), "weight": weight.contiguous(), "output": channels_last(gradient)}
-        results = {"of_input": grad_input, "of_weight": grad_weight}
+        results = {"grad_input": grad_input, "grad_weight": grad_weight}
         if origin is not None:
             operands |= origin._asdict()
         self._run(_DIFFERENTIATE, **operands, **results, **window.fields(images.shape), out_channels=weight.size(0))

@@ -6,8 +6,8 @@
 // 4. If the channels fill no whole number of vectors, the last vector overlaps the one before it.
 //
 // `call` has the channels-last tensors and their sizes. `size` is the side of a filter, and a tap is one position in a
-// filter. In a backward, `output` is the output's gradient, and `of_input` and `of_weight` receive the gradients. With
-// `statistics`, the convolution's input is recomputed by applying a BatchNorm and a ReLU to `input`.
+// filter. In a backward, `output` is the output's gradient, and `grad_input` and `grad_weight` receive the gradients.
+// With `statistics`, the convolution's input is recomputed by applying a BatchNorm and a ReLU to `input`.
 //
 // convolution.py is the only caller. Nothing is allocated here.
 
@@ -194,7 +194,7 @@ void run_row(const Call& call, int64_t row, InputRows& input_rows, float* table)
   }
 
   const Plane gradient{call.output + image * call.out_height * output_row, call.out_height, call.out_width, channels};
-  if (call.of_weight) {
+  if (call.grad_weight) {
     const float* rows[kSize];
     for (int64_t tap_row = 0; tap_row < kSize; tap_row++) {
       const int64_t input_y = y * kStride - call.padding + tap_row;
@@ -203,9 +203,9 @@ void run_row(const Call& call, int64_t row, InputRows& input_rows, float* table)
     add_row<kSize, kStride>(call, input, rows, gradient, y, table);
   }
   const int64_t end = y + 1 == call.out_height ? call.height : (y + 1) * kStride;
-  for (int64_t input_y = y * kStride; call.of_input && input_y < end; input_y++) {
+  for (int64_t input_y = y * kStride; call.grad_input && input_y < end; input_y++) {
     gather_row<kSize, kStride, true>(call, gradient, input_y,
-                                     call.of_input + (image * call.height + input_y) * input_row);
+                                     call.grad_input + (image * call.height + input_y) * input_row);
   }
 }
 
@@ -217,7 +217,7 @@ auto runner_for(int64_t size) {
 void run_share(const Call& call, Range rows, int64_t share) {
   const auto run = call.stride == 1 ? runner_for<1>(call.size) : runner_for<2>(call.size);
   InputRows input_rows{call, nullptr};
-  if (!call.of_weight) {
+  if (!call.grad_weight) {
     for (int64_t row = rows.begin; row < rows.end; row++) run(call, row, input_rows, nullptr);
     return;
   }
@@ -240,7 +240,7 @@ extern "C" int64_t wavelet_depthwise_call_size() { return sizeof(Call); }
 
 // Returns how many floats a call needs.
 extern "C" int64_t wavelet_depthwise_workspace(const Call* call) {
-  return offset_of_share(*call, call->of_weight ? call->team.num_threads : 0);
+  return offset_of_share(*call, call->grad_weight ? call->team.num_threads : 0);
 }
 
 // The size is 3, 5 or 7, the stride 1 or 2, and the padding at most half the size. The channels fill at least a vector.
@@ -249,13 +249,13 @@ extern "C" void wavelet_depthwise(const Call* call) {
       *call, [&](int64_t in_table, int64_t in_weight, bool) { call->workspace[in_table] = call->weight[in_weight]; });
   const Range all{0, call->images * call->out_height};
   for_each_share(call->team, all, [&](Range rows, int64_t share) { run_share(*call, rows, share); });
-  if (!call->of_weight) return;
+  if (!call->grad_weight) return;
   for_each_entry(*call, [&](int64_t in_table, int64_t in_weight, bool is_repeated) {
     if (is_repeated) return;
     float total = 0;
     for (int64_t share = 0; share < call->team.num_threads; share++) {
       total += call->workspace[offset_of_share(*call, share) + in_table];
     }
-    call->of_weight[in_weight] = total;
+    call->grad_weight[in_weight] = total;
   });
 }

@@ -31,7 +31,7 @@ struct Call {
   uint32_t* passed;                              // the ReLU's mask, with kRowsPerWord rows in a word; or null
   const float* gradient;                         // of the output
   float* output;                                 // for kDifferentiate the input's gradient, or null
-  float *of_residual, *of_weight, *of_bias;      // gradients; each may be null
+  float *grad_residual, *grad_weight, *grad_bias;  // each may be null
   int64_t segments, rows, channels, group_size, has_fixed_statistics, has_silu;
   double epsilon, lowest, highest;  // the ReLU clamps to [lowest, highest]
 };
@@ -304,8 +304,8 @@ void find_coefficients(const Call& call, int64_t segment) {
       coefficients[kOfGradient * call.channels + channel] = weight_of(call, channel) * inverse;
       coefficients[kOfInput * call.channels + channel] = -through_variance;
       coefficients[kConstant * call.channels + channel] = -through_mean;
-      if (call.of_weight) call.of_weight[channel] += weighted[channel] * inverse;
-      if (call.of_bias) call.of_bias[channel] += plain[channel];
+      if (call.grad_weight) call.grad_weight[channel] += weighted[channel] * inverse;
+      if (call.grad_bias) call.grad_bias[channel] += plain[channel];
     }
   }
 }
@@ -314,7 +314,7 @@ void find_coefficients(const Call& call, int64_t segment) {
 template <bool kHasRelu, bool kHasResidual, bool kHasSilu = false>
 void differentiate(Call call) {
   const int64_t channels = call.channels;
-  sum_over_rows(call, kHasSilu ? call.output : call.of_residual, [&](auto rows) {
+  sum_over_rows(call, kHasSilu ? call.output : call.grad_residual, [&](auto rows) {
     for_each_channel(channels, [&](int64_t channel) {
       float gradients[rows.count], sum = 0, weighted_sum = 0;
       UNROLLED for (int row = 0; row < rows.count; row++) {
@@ -327,12 +327,12 @@ void differentiate(Call call) {
       rows.sums[channels + channel] += weighted_sum;
       UNROLLED for (int row = 0; row < rows.count; row++) {
         if (kHasSilu) call.output[rows.at(row, channel)] = gradients[row];
-        if (kHasResidual) call.of_residual[rows.at(row, channel)] = gradients[row];
+        if (kHasResidual) call.grad_residual[rows.at(row, channel)] = gradients[row];
       }
     });
   });
-  if (call.of_weight) std::fill_n(call.of_weight, channels, 0.f);
-  if (call.of_bias) std::fill_n(call.of_bias, channels, 0.f);
+  if (call.grad_weight) std::fill_n(call.grad_weight, channels, 0.f);
+  if (call.grad_bias) std::fill_n(call.grad_bias, channels, 0.f);
   for (int64_t segment = 0; segment < call.segments; segment++) find_coefficients(call, segment);
   if (!call.output) return;
   if (kHasSilu) call.gradient = call.output;
@@ -366,7 +366,7 @@ extern "C" void wavelet_normalization(const Call* call) {
   if (call->operation == kClamp) return clamp(*call);
   if (call->operation == kApplySilu) return apply_silu(*call);
   if (call->has_silu) return differentiate<false, false, true>(*call);
-  if (call->of_residual) return differentiate<true, true>(*call);
+  if (call->grad_residual) return differentiate<true, true>(*call);
   if (call->passed) return differentiate<true, false>(*call);
   differentiate<false, false>(*call);
 }

@@ -78,7 +78,7 @@ class NativeNormalization(ImageLibrary):
     structure = call_structure(
         (
             *("input", "weight", "bias", "fixed_mean", "fixed_variance", "statistics", "passed", "gradient", "output"),
-            *("of_residual", "of_weight", "of_bias"),
+            *("grad_residual", "grad_weight", "grad_bias"),
         ),
         ("segments", "rows", "channels", "group_size", "has_fixed_statistics", "has_silu"),
         ("epsilon", "lowest", "highest"),
@@ -140,9 +140,9 @@ class NativeNormalization(ImageLibrary):
         shape = norm.images.shape
         results = {
             "output": empty_images(*shape) if needs_images or has_silu else None,
-            "of_weight": gradient.new_empty(shape[1]) if needs_weight else None,
-            "of_bias": gradient.new_empty(shape[1]) if needs_bias else None,
-            "of_residual": empty_images(*shape) if needs_residual else None,
+            "grad_weight": gradient.new_empty(shape[1]) if needs_weight else None,
+            "grad_bias": gradient.new_empty(shape[1]) if needs_bias else None,
+            "grad_residual": empty_images(*shape) if needs_residual else None,
         }
         operands = {"weight": without_gaps(norm.weight), "gradient": channels_last(gradient), "passed": passed}
         self._pass_over(_DIFFERENTIATE, norm, norm.images, **operands, **results, has_silu=has_silu)

@@ -22,7 +22,7 @@ struct Call {
   const float* input;   // images x height x width x channels
   float* output;        // or its gradient
   uint8_t* winners;     // the tap of each maximum, with the channels rounded up to kCacheLine
-  float* of_input;      // the gradient of the input; null in a forward
+  float* grad_input;    // the gradient of the input; null in a forward
   int64_t images, height, width, channels, out_height, out_width, size, stride, padding;
 };
 
@@ -118,7 +118,7 @@ void differentiate_pool(const Call& call, Range rows) {
       const Floats gradient = load(call.output + other * call.channels + channel, count);
       sum += load_bytes(call.winners + other * padded + channel) == int32_t(tap) ? gradient : Floats{};
     });
-    store(call.of_input + pixel * call.channels + channel, sum, count);
+    store(call.grad_input + pixel * call.channels + channel, sum, count);
   });
 }
 
@@ -140,7 +140,7 @@ void unfold(const Call& call, Range rows) {
 // The backward of `unfold`, for one image.
 void fold(const Call& call, int64_t image) {
   const int64_t image_size = call.height * call.width * call.channels;
-  std::fill_n(call.of_input + image * image_size, image_size, 0.f);
+  std::fill_n(call.grad_input + image * image_size, image_size, 0.f);
   const Range rows{image * call.out_height, (image + 1) * call.out_height};
   for_each_vector<false>(call, rows, [=](int64_t pixel, int64_t channel, int64_t count, const auto& visit_links) {
     const float* window = call.output + (pixel * call.channels + channel) * kUnfoldedTaps;
@@ -150,7 +150,7 @@ void fold(const Call& call, int64_t image) {
     }
     records_to_lanes(taps);
     visit_links([&](int64_t other, int64_t tap) {
-      float* sum = call.of_input + other * call.channels + channel;
+      float* sum = call.grad_input + other * call.channels + channel;
       store(sum, load(sum, count) + taps[tap], count);
     });
   });
@@ -169,7 +169,7 @@ extern "C" void wavelet_sliding_windows(const Call* call) {
   if (call->operation == kFold) {
     return for_each(call->team, call->images, [&](int64_t image, int64_t) { fold(*call, image); });
   }
-  const Range all{0, call->images * (call->of_input ? call->height : call->out_height)};
+  const Range all{0, call->images * (call->grad_input ? call->height : call->out_height)};
   for_each_share(call->team, all, [&](Range rows, int64_t) {
     if (call->operation == kPool) pool(*call, rows);
     if (call->operation == kDifferentiatePool) differentiate_pool(*call, rows);

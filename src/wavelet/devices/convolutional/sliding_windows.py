@@ -54,7 +54,7 @@ class NativeWindows(ImageLibrary):
     """Computes max pooling and its gradient, and unfolds windows."""
 
     name = "sliding_windows"
-    structure = call_structure(("input", "output", "winners", "of_input"), WINDOW_FIELDS)
+    structure = call_structure(("input", "output", "winners", "grad_input"), WINDOW_FIELDS)
 
     def pool(self, images: Tensor, window: SquareWindow) -> tuple[Tensor, Tensor]:
         """Return the result of ``F.max_pool2d``, and the position of each maximum in its window."""
@@ -70,7 +70,7 @@ class NativeWindows(ImageLibrary):
         """Return the gradient of the input of `pool`, given that input's ``shape`` and the maxima's positions."""
         grad_input = empty_images(*shape)
         operands = {"output": channels_last(gradient), "winners": winners.contiguous()}
-        self._slide(_DIFFERENTIATE_POOL, shape, window, **operands, of_input=grad_input)
+        self._slide(_DIFFERENTIATE_POOL, shape, window, **operands, grad_input=grad_input)
         return grad_input
 
     def unfold(self, images: Tensor, window: SquareWindow) -> Tensor:
@@ -82,7 +82,7 @@ class NativeWindows(ImageLibrary):
     def fold(self, gradient: Tensor, shape: Sequence[int], window: SquareWindow) -> Tensor:
         """Return the gradient of the images that were unfolded, which had this shape."""
         grad_input = empty_images(*shape)
-        self._slide(_FOLD, shape, window, output=channels_last(gradient), of_input=grad_input)
+        self._slide(_FOLD, shape, window, output=channels_last(gradient), grad_input=grad_input)
         return grad_input
 
     def _slide(self, operation: int, shape: Sequence[int], window: SquareWindow, **tensors: Tensor | None) -> None:

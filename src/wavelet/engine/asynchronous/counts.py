@@ -17,15 +17,15 @@ class Counts(NamedTuple):
     """The counters of a model, by how they pass between the parts of a batch.
 
     Args:
-        of_batch: The indices of buffers whose change does not depend on the samples, such as a step counter. All parts
-            of a batch start from the same value.
-        of_samples: The attributes that change only once or depend on the samples, such as a sample count. Each part
-            starts from the value that the previous part left. This also holds for all counters in a module with a
+        batch_counters: The indices of buffers whose change does not depend on the samples, such as a step counter. All
+            parts of a batch start from the same value.
+        sample_counters: The attributes that change only once or depend on the samples, such as a sample count. Each
+            part starts from the value that the previous part left. This also holds for all counters in a module with a
             running mean, since they may be used to correct that mean.
     """
 
-    of_batch: frozenset[int] = frozenset()
-    of_samples: frozenset[Slot] = frozenset()
+    batch_counters: frozenset[int] = frozenset()
+    sample_counters: frozenset[Slot] = frozenset()
 
 
 class Kept(NamedTuple):
@@ -61,11 +61,11 @@ def find_counts(
     once = {key for key, value in start.numbers.items() if before.numbers.get(key) != value} - changed
     beside_means = _beside_means(replica, checksums)
     per_batch = {key for key in changed if all(numbers.get(key) == now[0].get(key) for numbers in now)} - beside_means
-    of_samples = {key for key in changed | once if not isinstance(key, int)} - per_batch
+    sample_counters = {key for key in changed | once if not isinstance(key, int)} - per_batch
     names = {id(buffer): name for name, buffer in replica.model.named_buffers()}
     shapes = zip(replica.buffers.values(), *(snapshot.shapes for snapshot in snapshots), strict=True)
     shaped = [names[id(buffer)] for buffer, *sizes in shapes if len({*sizes}) > 1]
-    return Counts(frozenset(key for key in per_batch if isinstance(key, int)), frozenset(of_samples)), shaped
+    return Counts(frozenset(key for key in per_batch if isinstance(key, int)), frozenset(sample_counters)), shaped
 
 
 def kept(replica: Replica) -> Kept:

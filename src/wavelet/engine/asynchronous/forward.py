@@ -170,7 +170,7 @@ class Forward:
             )
             counts = Counts(frozenset(raised))
         self._counts, self._learnt_now = counts, True
-        self._start_buffers = {index: value for index, value in found.items() if index in counts.of_batch}
+        self._start_buffers = {index: value for index, value in found.items() if index in counts.batch_counters}
         self._pass_on_attributes()
 
     def run(
@@ -256,8 +256,8 @@ class Forward:
         self.buffers[:] = state["buffers"]
         self._user_state.attributes.load({(index, name): value for index, name, value in state.get("attributes", ())})
         if (counts := state.get("counts")) is not None:  # an earlier version did not save them
-            of_batch, of_samples = counts
-            self._counts = Counts(frozenset(of_batch), frozenset(map(tuple, of_samples)))
+            batch_counters, sample_counters = counts
+            self._counts = Counts(frozenset(batch_counters), frozenset(map(tuple, sample_counters)))
         self.runners.load_state_dict(state)
 
     def _request(self, part: Part, factor_of: Callable[[float | None], float]) -> GradientRequest:
@@ -294,14 +294,16 @@ class Forward:
         elif self._counts is None:
             self._start_buffers = buffers.numbers()
         else:
-            of_batch, values = self._counts.of_batch, buffers.values()
-            self._start_buffers = {i: value.detach().clone() for i in of_batch if (value := values[i]) is not None}
+            batch_counters, values = self._counts.batch_counters, buffers.values()
+            self._start_buffers = {
+                i: value.detach().clone() for i in batch_counters if (value := values[i]) is not None
+            }
 
     def _pass_on_attributes(self) -> None:
         """Pass the attributes that depend on the samples from this part to the next."""
-        if self._counts is not None and self._counts.of_samples:
+        if self._counts is not None and self._counts.sample_counters:
             left = self._user_state.attributes.passed_on()
-            self._start_attributes |= {slot: left[slot] for slot in self._counts.of_samples if slot in left}
+            self._start_attributes |= {slot: left[slot] for slot in self._counts.sample_counters if slot in left}
 
     @contextmanager
     def _watching_changes(self, replica: Replica) -> Iterator[None]:

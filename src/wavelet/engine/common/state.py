@@ -39,7 +39,7 @@ def on_device(state: dict[str, Any], device: Device) -> dict[str, Any]:
     """Clone a state for loading, and move to ``device`` the tensors that the engine adopts instead of copying."""
     own: dict[str, Any] = map_state(state, lambda tensor: tensor.clone())
     return own | {
-        name: map_state(own[name], lambda each: each.to(device.device)) for name in ("kept", "buffers", "exchange")
+        name: map_state(own[name], lambda tensor: tensor.to(device.device)) for name in ("kept", "buffers", "exchange")
     }
 
 

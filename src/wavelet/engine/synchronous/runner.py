@@ -81,8 +81,10 @@ class Runner:
         self._device = device
         self._options = options
         has_budget = options.memory_limit is not None
-        of_first = first.chooser if first else None
-        self.chooser: Chooser = self.chooser_type(model, device, options, waves, first=of_first, is_bounded=has_budget)
+        first_chooser = first.chooser if first else None
+        self.chooser: Chooser = self.chooser_type(
+            model, device, options, waves, first=first_chooser, is_bounded=has_budget
+        )
         self.planner: BudgetPlanner | None = None
         self._recovery_for: Callable[..., Recovery] = Recovery
         if has_budget:

@@ -151,7 +151,7 @@ class AllReduceInHalves(OrderedAllReduce):
 
     def _complete(self, flight: Reduction, wave: int, gradients: Sequence[Tensor | None]) -> None:
         super()._complete(flight, wave, gradients)
-        flags = [flag for of_bucket in _flags_of(flight) for flag in of_bucket.tolist()]
+        flags = [flag for bucket_flags in _flags_of(flight) for flag in bucket_flags.tolist()]
         self._channel.put(flight, wave, self._first_bucket, torch.tensor(flags, dtype=torch.float32, device="cpu"))
 
     def _receive_buckets(self, flight: Reduction) -> None:
@@ -166,8 +166,8 @@ class AllReduceInHalves(OrderedAllReduce):
         self._scattering.clear()
         flags = _flags_of(flight)
         summed = flight.sent[self._first_bucket].split(list(map(len, flags)))
-        for of_bucket, total in zip(flags, summed, strict=True):
-            of_bucket.copy_(total)
+        for bucket_flags, total in zip(flags, summed, strict=True):
+            bucket_flags.copy_(total)
 
 
 def _shards_of(bucket: Bucket, flat: Tensor, num_ranks: int) -> dict[int, Tensor]:

@@ -58,7 +58,7 @@ class InputReader:
         """Return the input of each row or line, or raise a ValueError that names the file."""
         wanted = self._wanted
         if wanted.is_numbered() and not (is_table(file) or self._is_text_named or self._needs_pair):
-            wanted = wanted._replace(columns=Columns(), of_templates=())  # A comma in a line must not cut it short.
+            wanted = wanted._replace(columns=Columns(), template_columns=())  # A comma in a line must not cut it short.
         try:
             contents = read_files([file], wanted)
             return self._rows(contents, file) if contents.records else []

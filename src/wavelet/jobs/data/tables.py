@@ -47,7 +47,7 @@ class Wanted(NamedTuple):
 
     Args:
         columns: The columns that the user has named for each role.
-        of_templates: For each field of a template, the names that its column could have.
+        template_columns: For each field of a template, the names that its column could have.
         whole_lines: Whether a text file is prose even if its lines look like a table's.
         rows_in: Where the rows are inside a JSON object.
         paragraphs: Whether blank lines divide a text file into examples.
@@ -56,7 +56,7 @@ class Wanted(NamedTuple):
     """
 
     columns: Columns
-    of_templates: Sequence[Sequence[str]]
+    template_columns: Sequence[Sequence[str]]
     whole_lines: bool
     rows_in: RowsIn | None = None
     paragraphs: bool = False
@@ -69,7 +69,7 @@ class Wanted(NamedTuple):
 
     def groups(self) -> list[Sequence[str]]:
         """Return groups of alternative column names. A header must have one name from each group."""
-        return [*((name,) for name in self.columns.names()), *self.of_templates]
+        return [*((name,) for name in self.columns.names()), *self.template_columns]
 
     def is_numbered(self) -> bool:
         """Whether the options give columns by their numbers."""
@@ -144,7 +144,7 @@ def _image_list(lines: Sequence[str], wanted: Wanted) -> Iterator[Record] | None
 def _known_header(lines: Sequence[str], wanted: Wanted, *, is_table: bool, has_tabs: bool) -> tuple[int, str] | None:
     """The index and delimiter of a line that has the wanted columns, or recognized ones."""
     asked, groups, is_numbered = wanted.columns, wanted.groups(), wanted.is_numbered()
-    if (wanted.of_templates or (wanted.images and groups)) and not is_numbered:
+    if (wanted.template_columns or (wanted.images and groups)) and not is_numbered:
         is_enough = is_table or has_tabs or len(groups) > 1
         headers: Iterable[Sequence[Sequence[str]]] = [groups] if is_enough else []
     else:

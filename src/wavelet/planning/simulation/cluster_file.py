@@ -136,7 +136,7 @@ def _checked(name: str, value: Any, kind: type) -> Any:
     if kind is list:
         if not isinstance(value, list) or not value:
             raise ValueError(f"{name} is {value!r}: it must be a list of numbers, such as [1, 0.5]")
-        return tuple(float(_checked(f"{name}, entry {place},", each, float)) for place, each in enumerate(value, 1))
+        return tuple(float(_checked(f"{name}, entry {place},", entry, float)) for place, entry in enumerate(value, 1))
     allowed = (int, float) if kind is float else kind
     if isinstance(value, bool) or not isinstance(value, allowed):
         raise ValueError(f"{name} is {value!r}: it must be {_KINDS[kind]}")

@@ -82,7 +82,8 @@ class Layers:
 
     def scaled(self, factor: float, variation: tuple[float, ...] = ()) -> Layers:
         """The same layers, whose computation takes ``factor`` times as long."""
-        forward, backward = (tuple(factor * each for each in seconds) for seconds in (self.forward, self.backward))
+        forward = tuple(factor * seconds for seconds in self.forward)
+        backward = tuple(factor * seconds for seconds in self.backward)
         return replace(self, forward=forward, backward=backward, update=factor * self.update, variation=variation)
 
     def left(self) -> list[float]:

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from functools import partial
 from statistics import fmean
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -50,6 +50,13 @@ def record_workloads(
             return {"plain": plain.workload(), "default": default.workload()}
 
 
+class _TimedStep(NamedTuple):
+    seconds: float
+    schedule: Schedule
+    microbatches: list[Any]
+    num_samples: int
+
+
 class Recorder:
     """Trains with the schedule of several ranks but without communication. The first step is a warm-up.
 
@@ -61,13 +68,15 @@ class Recorder:
         self._device = next(model.parameters()).device
         parameters = list(model.parameters())
         by_rows = {parameters[index] for index in embeddings_of(model)}
-        self._embeddings = [each for each in model.modules() if by_rows.intersection(each.parameters(recurse=False))]
+        self._embeddings = [
+            module for module in model.modules() if by_rows.intersection(module.parameters(recurse=False))
+        ]
         self._microbatches: list[Any] = []
-        self._steps: list[tuple[float, Schedule, list[Any], int]] = []
+        self._steps: list[_TimedStep] = []
         self._rows: list[dict[Tensor, set[int]]] = []
         self.engine = Wavelet(model, optimizer, self._recording_loss, exchange=Alone(), **options)
         assert isinstance(self.engine.runtime, SynchronousRuntime)
-        overlapped = sum(each.nbytes for each in parameters if each.requires_grad and each not in by_rows)
+        overlapped = sum(weight.nbytes for weight in parameters if weight.requires_grad and weight not in by_rows)
         self.engine.runtime.simulate_overlap(overlapped)
 
     def step(self, batch: Any) -> None:
@@ -78,12 +87,12 @@ class Recorder:
         self.engine.step(move(batch, None, copy=True))
         seconds = _now(self._device) - self.engine.runtime.check_seconds - start
         schedule = self.engine.schedule
-        self._steps.append((seconds, schedule, self._microbatches[-schedule.microbatches :], samples))
+        self._steps.append(_TimedStep(seconds, schedule, self._microbatches[-schedule.microbatches :], samples))
 
     def workload(self) -> Workload:
         """Replay the median step, and scale it to the mean time of all. Each trained tensor is a layer."""
         steps, options = self._steps[1:], self.engine.runtime.options
-        _, schedule, microbatches, samples = sorted(steps, key=lambda each: each[0])[(len(steps) - 1) // 2]
+        _, schedule, microbatches, samples = sorted(steps, key=lambda step: step.seconds)[(len(steps) - 1) // 2]
         replay, forward, totals = _Replay(self._device), 0.0, []
         for microbatch in microbatches:
             start = _now(self._device)
@@ -98,21 +107,21 @@ class Recorder:
         updating = _now(self._device) - start
         self._model.zero_grad()
 
-        mean, trained = fmean(each[0] for each in steps), list(reversed(replay.seconds))
+        mean, trained = fmean(step.seconds for step in steps), list(reversed(replay.seconds))
         scale = mean / (forward + sum(replay.seconds.values()) + updating)
         layers = Layers(
             forward=(scale * forward / len(trained),) * len(trained),
-            backward=tuple(scale * replay.seconds[each] for each in trained),
-            bytes=tuple(each.nbytes for each in trained),
+            backward=tuple(scale * replay.seconds[weight] for weight in trained),
+            bytes=tuple(weight.nbytes for weight in trained),
             update=scale * updating,
             samples=samples,
-            variation=tuple(each[0] / mean for each in steps),
+            variation=tuple(step.seconds / mean for step in steps),
         )
-        used = (self._used_rows(layer, each) for layer, each in enumerate(trained))
+        used = (self._used_rows(layer, weight) for layer, weight in enumerate(trained))
         return Workload(
             layers,
             schedule,
-            shares=tuple(each / sum(totals) for each in totals),
+            shares=tuple(seconds / sum(totals) for seconds in totals),
             embeddings=tuple(filter(None, used)),
         )
 
@@ -130,7 +139,7 @@ class Recorder:
             self._rows[-1][embedding.weight].update(arguments[0].unique().tolist())
 
     def _used_rows(self, layer: int, weight: Tensor) -> UsedRows | None:
-        batches = [each[weight] for each in self._rows[1:]]
+        batches = [rows[weight] for rows in self._rows[1:]]
         if not (mean := fmean(map(len, batches))):
             return None
         growth = math.log(len(set().union(*batches)) / mean, len(batches)) if len(batches) > 1 else 1.0
@@ -152,17 +161,17 @@ class _Replay:
     def backward(self, loss: Tensor) -> None:
         last, graph = _now(self._device), Graph(loss)
         weights = find_weight_gradients(graph)
-        taken = {leaf for each in weights for leaf in each.leaves}
+        taken = {leaf for weight in weights for leaf in weight.leaves}
         others = [tensor for leaf, tensor in graph.leaves.items() if leaf not in taken]
         self._ends.clear()
         with ExitStack() as hooks:
-            for each in weights:
-                hooks.enter_context(each.node.register_prehook(partial(self._compute, each)))
+            for weight in weights:
+                hooks.enter_context(weight.node.register_prehook(partial(self._compute, weight)))
             for tensor in others:
                 hooks.enter_context(tensor.register_post_accumulate_grad_hook(self._finished))
-            inputs: Any = [*others, *(GradientEdge(each.node, 0) for each in weights)]
+            inputs: Any = [*others, *(GradientEdge(weight.node, 0) for weight in weights)]
             torch.autograd.backward(loss, inputs=inputs if weights else None)
-        for parameter, end in sorted(self._ends.items(), key=lambda each: each[1]):
+        for parameter, end in sorted(self._ends.items(), key=lambda entry: entry[1]):
             self.seconds[parameter], last = self.seconds.get(parameter, 0.0) + end - last, end
 
     def _compute(self, weight: WeightGradient, gradients: tuple[Tensor | None, ...]) -> None:

@@ -66,12 +66,12 @@ class Workload:
         schedule: Any = {name: _frozen(value) for name, value in fields["schedule"].items()}
         if schedule.get("audit"):
             schedule["audit"] = Audit(*schedule["audit"])
-        schedule["optimizations"] = tuple(Optimization(*each) for each in schedule.get("optimizations", ()))
+        schedule["optimizations"] = tuple(Optimization(*entry) for entry in schedule.get("optimizations", ()))
         return cls(
             Layers(**layers),
-            Schedule(**schedule | {"actions": tuple(Action(*each) for each in schedule["actions"])}),
+            Schedule(**schedule | {"actions": tuple(Action(*action) for action in schedule["actions"])}),
             tuple(fields["shares"]),
-            tuple(UsedRows(*each) for each in fields["embeddings"]),
+            tuple(UsedRows(*rows) for rows in fields["embeddings"]),
         )
 
 

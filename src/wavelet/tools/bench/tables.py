@@ -98,7 +98,7 @@ def document(results: Sequence[Results]) -> dict[str, Any]:
         ]
         return {**fields, "verdicts": verdicts, "sent_bytes_are": "measured" if results[0].plan.rate else "computed"}
     judged = [judge(table) for table in results]
-    return {**fields, "verdicts": [asdict(each) for each in judged], "geometric_means": geometric_means(judged)}
+    return {**fields, "verdicts": [asdict(verdict) for verdict in judged], "geometric_means": geometric_means(judged)}
 
 
 def _entry(table: Results, part: Any) -> dict[str, Any]:

@@ -311,11 +311,11 @@ class Checker(CheckClock):
             probe = Probe(self._model, self._device, saved.modules, is_sharded=is_sharded)
             probe.allow(self._precision._replace(autocast=self._precision.autocast or callers_autocast))
             if self._has_one_forward:
-                probe.expect_one_forward(saved.of_loss, may_write_own_tensors=self._evaluates)
+                probe.expect_one_forward(saved.loss_state, may_write_own_tensors=self._evaluates)
             try:
                 yield probe
             finally:
-                self._side_effect = saved.of_loss.changed()
+                self._side_effect = saved.loss_state.changed()
                 self._others.update((id(module), module) for module in saved.modules.called)
 
 

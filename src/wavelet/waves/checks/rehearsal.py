@@ -32,11 +32,11 @@ class SavedState(NamedTuple):
 
     Args:
         modules: The snapshots of the model and of the other modules that the loss calls.
-        of_loss: The snapshot of the variables and objects that the loss function reaches.
+        loss_state: The snapshot of the variables and objects that the loss function reaches.
     """
 
     modules: ModuleChanges
-    of_loss: LossState
+    loss_state: LossState
 
 
 @contextmanager

@@ -79,15 +79,15 @@ class _PackedRanges(NamedTuple):
     """The cached key ranges of a packed call.
 
     Args:
-        of_mask: The ranges of all queries under the mask.
+        mask_ranges: The ranges of all queries under the mask.
         layouts: The layouts of the queries and of the keys.
-        of_real_queries: The ranges of the real queries alone; None if any holds a skipped key.
+        real_ranges: The ranges of the real queries alone; None if any holds a skipped key.
         mean_size: The mean number of keys per query, where a skipped query counts with none.
     """
 
-    of_mask: Ranges
+    mask_ranges: Ranges
     layouts: tuple[Layout, Layout]
-    of_real_queries: Ranges | None
+    real_ranges: Ranges | None
     mean_size: float
 
 
@@ -235,14 +235,14 @@ class FastAttention(Kernel):
         mask = None if call.attn_mask is None else _in_four_dimensions(after_autocast(call.attn_mask))
         return mask, self._ranges(call, mask)
 
-    def _packed_ranges(self, of_mask: Ranges, layouts: tuple[Layout, Layout]) -> _PackedRanges:
+    def _packed_ranges(self, mask_ranges: Ranges, layouts: tuple[Layout, Layout]) -> _PackedRanges:
         """Return the ranges of the real queries. They are unusable if any holds a skipped key."""
         last = self._last_packed
-        if last is None or last.of_mask is not of_mask or last.layouts != layouts:
+        if last is None or last.mask_ranges is not mask_ranges or last.layouts != layouts:
             real_queries, real_keys = (layout.real.view(layout.grid).numpy() for layout in layouts)
-            ranges = of_mask.only_for(real_queries)
+            ranges = mask_ranges.only_for(real_queries)
             if_suitable = ranges if ranges.are_within(real_keys) else None
-            last = self._last_packed = _PackedRanges(of_mask, layouts, if_suitable, ranges.mean_size())
+            last = self._last_packed = _PackedRanges(mask_ranges, layouts, if_suitable, ranges.mean_size())
         return last
 
     def _ranges(self, call: Arguments, mask: Tensor | None) -> Ranges:

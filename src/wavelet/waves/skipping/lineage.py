@@ -199,11 +199,11 @@ class Lineage:
 
     def _after_copying(self, args: Any) -> Descent | None:
         """Return the descent of the target of ``copy_``; None if that has had other tokens than the source has."""
-        if len(args) < 2 or (of_source := self.descent(args[1])) is None or of_source.placement is None:
+        if len(args) < 2 or (source_descent := self.descent(args[1])) is None or source_descent.placement is None:
             return None
         target, source = args[:2]
-        is_alike = target.shape == source.shape and self.descent(target) in (None, of_source)
-        return of_source if is_alike else None
+        is_alike = target.shape == source.shape and self.descent(target) in (None, source_descent)
+        return source_descent if is_alike else None
 
     def _pass_to_base(self, target: Tensor, descent: Descent) -> None:
         """Mark a new tensor, of which a copy has filled some features, as if ``cat`` had made it."""

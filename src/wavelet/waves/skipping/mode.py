@@ -275,27 +275,29 @@ class Rewriting(TorchFunctionMode):
                 self._dense(func, args, kwargs)  # this raises for an index that is out of range, for example
             raise
 
-    def _with_kernel(self, first: Handler | None, of_kernel: Handler, func: Any, args: Any, kwargs: Any) -> Any:
+    def _with_kernel(self, first: Handler | None, kernel_handler: Handler, func: Any, args: Any, kwargs: Any) -> Any:
         """Handle an operator with ``first``, which may defer it, and otherwise with a fast kernel."""
         result = None if first is None else first(func, args, kwargs)
         if result is not None:
             return result
         if TOKENS not in self.ledger.parts:  # so nothing is deferred, counted or followed
-            return of_kernel(func, args, kwargs)
+            return kernel_handler(func, args, kwargs)
         plain_args, plain_kwargs = computed((args, kwargs))
         if self.ledger.evaluates and self.ledger.has_shadows((*plain_args, *plain_kwargs.values())):
             return None
-        result = of_kernel(func, plain_args, plain_kwargs)
+        result = kernel_handler(func, plain_args, plain_kwargs)
         if result is None:
             return None
         self._count(func, args, result)
         return self._pass_on(func, args, kwargs, result)
 
-    def _with_image_kernel(self, first: Handler | None, of_kernel: Handler, func: Any, args: Any, kwargs: Any) -> Any:
+    def _with_image_kernel(
+        self, first: Handler | None, kernel_handler: Handler, func: Any, args: Any, kwargs: Any
+    ) -> Any:
         """Like `_with_kernel`, but an image kernel gets no call with tokens, so these can stay deferred."""
         if self._has_tokens(args, kwargs):
             return None if first is None else first(func, args, kwargs)
-        return self._with_kernel(first, of_kernel, func, args, kwargs)
+        return self._with_kernel(first, kernel_handler, func, args, kwargs)
 
     def _has_tokens(self, args: Any, kwargs: Any) -> bool:
         """Whether an operand descends from tokens. A copy of it in another layout would hide that from the lineage."""

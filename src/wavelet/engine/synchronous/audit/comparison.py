@@ -316,8 +316,10 @@ class BatchComparison:
             return
         if is_first:  # the larger sizes are extrapolated from this first measurement
             _require_room_for_kernels(self._workspace.model, baseline, choice)
-        if (of_part := parts.choice_for(part, choice, self._context)) is not None:
-            attempt = candidate_for(self._workspace, of_part, self._request, is_trial=True, stand_ins=self._stand_ins)
+        if (part_choice := parts.choice_for(part, choice, self._context)) is not None:
+            attempt = candidate_for(
+                self._workspace, part_choice, self._request, is_trial=True, stand_ins=self._stand_ins
+            )
             assert attempt.choice.ledger is not None
             attempt.choice.ledger.note_measured()
             with suppress(Exception):  # the comparison will meet the same error, and explain it

@@ -139,8 +139,8 @@ def _gradient_error(model: nn.Module, found: BatchOutcome, wanted: BatchOutcome)
     if not (found.gradient or wanted.gradient):
         return 0.0
     comparison = Comparison(model, wanted.gradient, [found.gradient], 0.0, has_image_kernels=found.has_image_kernels)
-    overall, of_parameter, _ = comparison.errors([1.0])
-    return max(overall, of_parameter)
+    overall, parameter_error, _ = comparison.errors([1.0])
+    return max(overall, parameter_error)
 
 
 def _numbers_in(output: Any) -> list[Tensor]:

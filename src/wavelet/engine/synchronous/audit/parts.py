@@ -131,8 +131,8 @@ def _showing_skipped_tokens(context: BatchContext, rows: Rows, groups: list[list
     ordered = []
     for group in groups:
         first = [sample for sample in sharing if sample in group] or group[:1]
-        of_other_length = [sample for sample in group if lengths[sample] != lengths[first[0]]]
-        ordered.append(list(dict.fromkeys([*first, *of_other_length[:1], *group])))
+        other_lengths = [sample for sample in group if lengths[sample] != lengths[first[0]]]
+        ordered.append(list(dict.fromkeys([*first, *other_lengths[:1], *group])))
     return sorted(ordered, key=lambda group: len({lengths[sample] for sample in group}) == 1)
 
 

@@ -225,7 +225,7 @@ def traceless(
         stack.enter_context(sandbox)
         if has_other_ranks():
             stack.enter_context(LocalCollectives(varies=is_gathering))
-        yield sandbox, saved.modules, saved.of_loss
+        yield sandbox, saved.modules, saved.loss_state
 
 
 def _without_masks(model: Model) -> AbstractContextManager[Any]:

@@ -227,8 +227,8 @@ class Chooser:
         if retry.must_stay_whole:
             return Split.whole(batch, retry.refusals[Feature.SPLIT]), verdict
         if request.count == 1:
-            of_fast_path = refusal if self._options.tuning.has_fast_path else None
-            return Split.whole(batch, of_fast_path or _NOT_WANTED), verdict
+            fast_path_refusal = refusal if self._options.tuning.has_fast_path else None
+            return Split.whole(batch, fast_path_refusal or _NOT_WANTED), verdict
         if verdict is not None:
             refusal = self._against_splitting(request, verdict, retry)
         if refusal and request.count is None:

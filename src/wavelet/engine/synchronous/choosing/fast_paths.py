@@ -99,7 +99,8 @@ class FastPaths:
     earlier attempts at this batch have given up.
 
     Args:
-        of_splitting: The gradient check's verdicts, which have the cost of a forward and say whether it casts weights.
+        split_verdicts: The gradient check's verdicts, which have the cost of a forward and say whether it casts
+            weights.
         is_bounded: Whether a forward must take no more memory than a budget has measured for it.
 
     Attributes:
@@ -114,11 +115,11 @@ class FastPaths:
         device: Device,
         options: Options,
         verdicts: ByKind[SkipVerdict],
-        of_splitting: ByKind[Verdict],
+        split_verdicts: ByKind[Verdict],
         *,
         is_bounded: bool,
     ) -> None:
-        self._of_splitting = of_splitting
+        self._split_verdicts = split_verdicts
         self._model = model
         self._options = options
         self._is_cpu = isinstance(device, Cpu)
@@ -160,7 +161,7 @@ class FastPaths:
 
     def has_16_bits(self, context: BatchContext) -> bool:
         """Whether the forward computes in 16 bits. Only a check shows an autocast inside the model or the loss."""
-        verdicts = self.verdicts.get(context.kind), self._of_splitting.get(context.kind)
+        verdicts = self.verdicts.get(context.kind), self._split_verdicts.get(context.kind)
         has_seen_casts = any(verdict is not None and verdict.casts_weights for verdict in verdicts)
         return has_seen_casts or is_autocast(self._model, self._options) or self._model.has_16_bit_weights
 
@@ -302,14 +303,14 @@ class FastPaths:
         self,
         context: BatchContext,
         retry: Retry,
-        of_batch: Mapping[Feature, Refusal],
+        batch_refusals: Mapping[Feature, Refusal],
         *,
         skips: bool,
         is_verified: bool = False,
     ) -> FastChoice:
         """Make a fast path of all parts that are not refused. Each refused part keeps its most lasting reason.
 
-        ``of_batch`` has the refusals that hold for this batch alone.
+        ``batch_refusals`` has the refusals that hold for this batch alone.
         """
         verdict = self.verdicts[context.kind]
         verdict.end_refusals(context.number)
@@ -317,7 +318,7 @@ class FastPaths:
         suitable = self.parts.refusals(has_16_bits=self.has_16_bits(context), skips_floats=skips_floats)
         refusals = {}
         for part, lasting in suitable.items():
-            refusal = lasting or verdict.refused.get(part) or retry.refusals.get(part) or of_batch.get(part)
+            refusal = lasting or verdict.refused.get(part) or retry.refusals.get(part) or batch_refusals.get(part)
             if refusal is not None:
                 refusals[part] = refusal.of(part)
         parts = suitable.keys() - refusals.keys()
@@ -434,7 +435,7 @@ class FastPaths:
 
     def _work_of(self, context: BatchContext) -> float:
         """Return the work of a batch's forward, or infinity if no check has counted it."""
-        verdict = self._of_splitting.get(context.kind)
+        verdict = self._split_verdicts.get(context.kind)
         measured = None if verdict is None else verdict.evidence.cost
         return math.inf if measured is None else measured.per_element * context.elements
 

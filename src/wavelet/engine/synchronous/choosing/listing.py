@@ -81,7 +81,7 @@ class Listing:
         self._parts = parts
         self._waves = waves
         self._unwarned: set[str] = set(parts.tuning.asked) if first is None else first._unwarned
-        self._of_shortcuts: dict[tuple[str, int], Schedule] = {}  # by the reason and the number of threads
+        self._shortcut_schedules: dict[tuple[str, int], Schedule] = {}  # by the reason and the number of threads
 
     def complete(self, schedule: Schedule, choice: BatchChoice, context: BatchContext, retry: Retry) -> Schedule:
         """Return a batch's schedule with its optimizations. Warn once of each requested option that has no effect.
@@ -89,16 +89,16 @@ class Listing:
         ``choice`` describes the attempt that has counted, and ``retry`` holds what the earlier attempts have given up.
         """
         key = schedule.reason, torch.get_num_threads()
-        if choice.is_shortcut and key in self._of_shortcuts:
-            return self._of_shortcuts[key]
-        refusals = dict(self._of_fast_path(schedule, choice, context, retry))
+        if choice.is_shortcut and key in self._shortcut_schedules:
+            return self._shortcut_schedules[key]
+        refusals = dict(self._fast_path_refusals(schedule, choice, context, retry))
         if context.tuning.evaluates:
             refusals.pop(DROPOUT, None)
         else:
             refusals = dict(self._around_forward(schedule, choice, context, retry)) | refusals
         schedule = replace(schedule, optimizations=tuple(_entry(feature, refusals) for feature in refusals))
-        if not choice.features and len(self._of_shortcuts) < MAX_KINDS:  # the next batches may take a shortcut
-            self._of_shortcuts[key] = replace(schedule, audit=None)
+        if not choice.features and len(self._shortcut_schedules) < MAX_KINDS:  # the next batches may take a shortcut
+            self._shortcut_schedules[key] = replace(schedule, audit=None)
         if self._unwarned:
             self._warn_of_asked(refusals)
         return schedule
@@ -134,7 +134,7 @@ class Listing:
         earlier_obstacle = None if choice.verdict is None else choice.verdict.obstacle
         return choice.refusals.get(Feature.SECOND_WAVE) or earlier_obstacle or _WHOLE
 
-    def _of_fast_path(
+    def _fast_path_refusals(
         self, schedule: Schedule, choice: BatchChoice, context: BatchContext, retry: Retry
     ) -> Iterator[tuple[Feature, Refusal | None]]:
         used = {*map(Feature, schedule.rewritten), *([TOKENS] if choice.skips else [])}

@@ -85,10 +85,10 @@ class EffectGuard:
         text = f"the step {self.effect}, which must happen only once for each batch"
         if not (self._has_warned or context.tuning.evaluates):  # an evaluation only stays as it was
             self._has_warned = True
-            of_budget = ", and the budget does not hold" if self._has_budget else ""
+            budget_note = ", and the budget does not hold" if self._has_budget else ""
             warn(
-                f"{text}. From now on it runs without optimizations{of_budget}. Move that code into a callback or the "
-                "data loader, or log with self.log.",
+                f"{text}. From now on it runs without optimizations{budget_note}. Move that code into a callback or "
+                "the data loader, or log with self.log.",
                 BudgetWarning if self._has_budget else ScheduleWarning,
             )
         return Refusal(Code.CHANGES_STATE, text, scope=Scope.FOREVER)
