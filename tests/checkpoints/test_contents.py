@@ -122,7 +122,7 @@ def test_tensors_of_every_dtype_come_back(tmp_path):
 def test_nothing_there(tmp_path):
     checkpoints = wavelet.Checkpoints(tmp_path / "run")
     assert checkpoints.latest() is None
-    with pytest.raises(ValueError, match="holds no whole checkpoint"):
+    with pytest.raises(ValueError, match="holds no intact checkpoint"):
         checkpoints.load()
     with pytest.raises(ValueError, match="no checkpoint of step 3: there is none"):
         checkpoints.load(3)

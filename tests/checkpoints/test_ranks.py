@@ -354,7 +354,7 @@ def test_what_goes_wrong_on_one_rank_is_known_to_all(tmp_path):
         assert first[name][0] == "CheckpointError"
         assert "rank 1 raised an error ('mine')" in first[name][1]
         assert second[name] == ("KeyError", "'mine'")
-    assert ["torn, its file __1_0.distcp is missing" in each for each in first["warnings"]] == [True]
+    assert ["damaged: its file __1_0.distcp is missing" in each for each in first["warnings"]] == [True]
     assert second["warnings"] == []
 
 

@@ -62,13 +62,13 @@ def test_a_torn_checkpoint_is_never_loaded(tear, tmp_path):
     fill(tmp_path, 10, 20, 30)
     tear(tmp_path / "step-00000030")
     checkpoints = wavelet.Checkpoints(tmp_path)
-    with pytest.warns(UserWarning, match=r"step-00000030 is torn, it"):
+    with pytest.warns(UserWarning, match=r"step-00000030 is damaged: it"):
         assert checkpoints.latest() == 20
-    with pytest.warns(UserWarning, match=r"step-00000030 is torn, it"):
+    with pytest.warns(UserWarning, match=r"step-00000030 is damaged: it"):
         loaded = checkpoints.load()
     assert (loaded.step, loaded.values["number"]) == (20, 20)
     assert torch.equal(loaded.values["tensor"], torch.full((100,), 20.0))
-    with pytest.raises(ValueError, match="step-00000030 is torn, it"):
+    with pytest.raises(ValueError, match="step-00000030 is damaged: it"):
         checkpoints.load(30)
 
 
@@ -105,7 +105,9 @@ def test_where_none_can_be_read_nothing_begins(tmp_path):
         cut_data(tmp_path / names(step)[0])
     checkpoints = wavelet.Checkpoints(tmp_path)
     for call in (checkpoints.latest, checkpoints.load):
-        with pytest.raises(wavelet.CheckpointError, match=r"none can be read .* is torn, its file .* start_over\(\)"):
+        with pytest.raises(
+            wavelet.CheckpointError, match=r"none can be read .* is damaged: its file .* start_over\(\)"
+        ):
             call()
     with pytest.raises(ValueError, match="holds checkpoints of another run"):
         checkpoints.save(5, number=5)
@@ -122,7 +124,7 @@ def test_contents_that_cannot_be_read(tmp_path):
     file = tmp_path / "step-00000020" / "__0_0.distcp"
     file.write_bytes(bytes(file.stat().st_size))
     checkpoints = wavelet.Checkpoints(tmp_path)
-    with pytest.warns(UserWarning, match=r"step-00000020 cannot be read .* The checkpoint before it is taken"):
+    with pytest.warns(UserWarning, match=r"step-00000020 cannot be read .* Loading the previous checkpoint instead"):
         assert checkpoints.load().values["number"] == 10
     with pytest.raises(wavelet.CheckpointError, match="step-00000020 cannot be read"):
         checkpoints.load(20)
@@ -142,7 +144,7 @@ def test_one_flipped_bit(name, tmp_path):
         flipped = bytearray(data)
         flipped[place] ^= 1 << place % 8
         file.write_bytes(flipped)
-        with pytest.warns(UserWarning, match="step-00000020 (is torn, it|cannot be read)"):
+        with pytest.warns(UserWarning, match="step-00000020 (is damaged: it|cannot be read)"):
             loaded = wavelet.Checkpoints(tmp_path).load()
         assert loaded.values["number"] == 10
 
@@ -158,7 +160,7 @@ def test_an_error_of_the_disk(tmp_path, monkeypatch):
         return read(path)
 
     monkeypatch.setattr(Path, "read_bytes", failing)
-    with pytest.warns(UserWarning, match=r"step-00000020 is torn, .*Input/output error"):
+    with pytest.warns(UserWarning, match=r"step-00000020 is damaged: .*Input/output error"):
         assert wavelet.Checkpoints(tmp_path).load().step == 10
 
 

@@ -9,7 +9,10 @@ from typing import Any
 
 @contextmanager
 def replaced_attributes(owner: object, /, **values: Any) -> Iterator[None]:
-    """Give an object other attributes for a while. Its ``__setattr__`` is bypassed, so a module registers nothing."""
+    """Set attributes of ``owner`` inside this context, and restore the previous attributes afterwards.
+
+    This bypasses ``__setattr__``, so an ``nn.Module`` does not register the values as parameters or submodules.
+    """
     before = {name: vars(owner)[name] for name in values if name in vars(owner)}
     vars(owner).update(values)
     try:

@@ -1,4 +1,4 @@
-"""Names the phases that take long without training, so that a program can say what it is waiting for."""
+"""Names the slow phases other than training, so that a program can say what it is waiting for."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ class Phase(enum.Enum):
     TOKENIZING = "tokenizing"
     LOADING = "loading"
     BUILDING_KERNELS = "building kernels"
-    CHECKING = "checking"
-    MEASURING = "measuring"
-    AUDITING = "auditing"
-    VALIDATING = "validating"
+    CHECKING = "checking"  # trying an optimization on a few samples
+    MEASURING = "measuring"  # measuring the memory of a step
+    AUDITING = "auditing"  # comparing a real batch with the plain loop
+    VALIDATING = "validating"  # evaluating the model on the validation data
 
 
 Listener = Callable[[Phase], AbstractContextManager[object]]
@@ -27,7 +27,7 @@ _listeners: list[Listener] = []
 
 @contextmanager
 def in_phase(phase: Phase) -> Iterator[None]:
-    """Surround the work of a phase. This also serves as a decorator."""
+    """Mark the enclosed code as ``phase``, and run it inside each listener's context. This is also a decorator."""
     with ExitStack() as stack:
         for listener in _listeners:
             stack.enter_context(listener(phase))

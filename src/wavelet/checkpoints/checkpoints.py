@@ -56,7 +56,7 @@ class Checkpoints:
     def __init__(
         self, folder: str | os.PathLike[str], *, keep: int = 2, asynchronous: bool = True, group: Any = None
     ) -> None:
-        from wavelet.checkpoints import storage  # This takes half a second, which should not delay a save.
+        from wavelet.checkpoints import storage  # Import this now, so its half second does not delay the first save.
 
         if not isinstance(keep, int) or isinstance(keep, bool) or keep < 1:
             raise ValueError(f"keep={keep!r} is not possible: give a whole number from 1.")
@@ -77,8 +77,8 @@ class Checkpoints:
                 saved per rank; and tensors or plain values, which are taken from rank 0.
 
         Raises:
-            ValueError: The folder holds a run that was not loaded, ``step`` did not increase, an entry cannot be saved,
-                or the ranks passed different arguments.
+            ValueError: The folder has checkpoints of another run and neither `load` nor `start_over` was called,
+                ``step`` is below the previous step, an entry cannot be saved, or the ranks passed different arguments.
             CheckpointError: This write or the previous one failed.
         """
         self._ranks.check()
@@ -91,7 +91,7 @@ class Checkpoints:
         if len(set(self._ranks.gather((step, contents.fingerprint)))) > 1:
             raise ValueError(f"{what}: the ranks passed different steps, entries or models; they must be the same.")
         done: Future[None] = Future()
-        with interrupts_later():  # Ctrl-C here would leave a write that is never published or awaited.
+        with interrupts_later():  # Ctrl-C here would leave a write that is never completed or awaited.
             upload = self._storage.write(self._folder.partial(step), contents.tensors, self._ranks)
             upload.add_done_callback(lambda upload: self._finish(step, upload, done))
             self._writing = done
@@ -116,9 +116,9 @@ class Checkpoints:
     def load(self, step: int | None = None, **parts: Any) -> Loaded:
         """Restore the given objects from the checkpoint of ``step``, by default the newest intact one.
 
-        With the same world size, the run resumes bit for bit. With another, all ranks get the replicated state and rank
-        0's buffers. Existing ranks keep their random state, and new ranks derive one from rank 0's. Accumulated
-        gradients are then dropped with a warning.
+        With the same world size, the run resumes bit for bit. If the world size has changed, all ranks get the
+        replicated state and rank 0's buffers, and accumulated gradients are dropped with a warning. Existing ranks keep
+        their random state, and new ranks derive theirs from rank 0's.
 
         Checkpoints later than ``step`` are removed when the next save completes.
 
@@ -143,12 +143,12 @@ class Checkpoints:
                 loaded, states, dropped = self._ranks.together(read, f"step {candidate} was not loaded")
                 break
             except NewerFormatError:
-                raise  # after a fallback to an older checkpoint, the next save would remove this one
+                raise  # Do not fall back to an older checkpoint, since the next save would then remove the newer one.
             except CheckpointError as error:
                 self._folder.unread.add(candidate)
                 if number == len(candidates) - 1:
                     raise
-                self._warn(f"{error} The checkpoint before it is taken.")
+                self._warn(f"{error} Loading the previous checkpoint instead.")
 
         def give() -> None:
             for name, part in parts.items():
@@ -169,7 +169,7 @@ class Checkpoints:
         self._folder.go_on_from(None)
 
     def _claim(self) -> None:
-        """Refuse now, rather than at the first save, a folder in which another process saves."""
+        """Raise now, rather than at the first save, if another process saves in the folder. The CLI calls this."""
         self._ranks.of_first(self._folder.claim)
 
     def wait(self) -> None:
@@ -211,23 +211,23 @@ class Checkpoints:
         for step, flaw in torn.items():
             if not whole:
                 raise CheckpointError(
-                    f"{self._folder.path} holds checkpoints, and none can be read (that of step {step} is torn, "
-                    f"{flaw}): bring back a copy, give another folder, or replace them with start_over(), which is "
+                    f"{self._folder.path} holds checkpoints, and none can be read (step {step} is damaged: "
+                    f"{flaw}). Restore a backup, give another folder, or replace them with start_over(), which is "
                     "--force on the command line."
                 )
             if step > whole[-1]:
-                self._warn(f"{self._folder.of(step)} is torn, {flaw}: it is left out.")
+                self._warn(f"{self._folder.of(step)} is damaged: {flaw}. It is skipped.")
         return whole
 
     def _candidates(self, step: int | None) -> list[int]:
         if step is None:
             whole = self._intact_steps()
             if not whole:
-                raise ValueError(f"{self._folder.path} holds no whole checkpoint: start afresh instead.")
+                raise ValueError(f"{self._folder.path} holds no intact checkpoint: start afresh instead.")
             return whole[::-1]
         whole, torn = self._folder.split()
         if step in torn:
-            raise ValueError(f"{self._folder.of(step)} is torn, {torn[step]}: give another step of {whole}.")
+            raise ValueError(f"{self._folder.of(step)} is damaged: {torn[step]}. The intact steps are {whole}.")
         if step not in whole:
             there = f"there are {', '.join(map(str, whole))}" if whole else "there is none"
             raise ValueError(f"{self._folder.path} holds no checkpoint of step {step}: {there}.")
@@ -242,7 +242,7 @@ class Checkpoints:
     # On all ranks.
 
     def _finish(self, step: int, upload: Future[Any], done: Future[None]) -> None:
-        """Publish or discard a checkpoint once its write has ended on all ranks, and report the result to ``done``."""
+        """Keep or discard a checkpoint once its write has ended on all ranks, and report the result to ``done``."""
         error = upload.exception()
         try:
             failure = self._ranks.of_first(lambda: self._publish(step, error))
@@ -252,12 +252,12 @@ class Checkpoints:
             done.set_result(None)
         else:
             sentence = f"step {step} was not saved in {self._folder.path} ({failure})"
-            failed = CheckpointError(f"{sentence}. The checkpoints that were there are whole.")
+            failed = CheckpointError(f"{sentence}. The checkpoints that were there are intact.")
             failed.__cause__ = error
             done.set_exception(failed)
 
     def _publish(self, step: int, error: BaseException | None) -> str | None:
-        """Publish the new checkpoint, or remove it and report what failed."""
+        """Rename the new checkpoint into place and return None, or remove it and return what has failed."""
         if error is None:
             try:
                 self._folder.publish(step, self._keep)
@@ -287,6 +287,9 @@ class Checkpoints:
             warn(sentence, CheckpointWarning)
 
     def wait_until_idle(self) -> None:
-        """Wait for the writer thread before a fork, so that the child cannot inherit a lock that it holds."""
+        """Wait for the background write to end, without raising its error.
+
+        This is also called before a fork, so that the child cannot inherit a lock that the writer thread holds.
+        """
         if self._writing is not None:
             wait([self._writing])

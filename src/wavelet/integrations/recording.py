@@ -23,7 +23,10 @@ _USES_METRIC = Refusal(Code.OUTPUT, "the step uses the value of a metric")
 
 
 class Pending:
-    """Stands in for a postponed call's result. Any use but passing it to another such call keeps the batch whole."""
+    """A placeholder for the result of a postponed call.
+
+    It may be passed to another postponed call. Computing with it raises `Refused`, and the batch is repeated unsplit.
+    """
 
     def _refuse(self, *_: Any, **__: Any) -> NoReturn:
         raise Refused(*_USES_METRIC)
@@ -36,7 +39,7 @@ class Pending:
     __hash__ = object.__hash__
 
     def __getattr__(self, name: str) -> NoReturn:
-        if name.startswith("_"):  # such names are asked of any object, as when a result is searched for tensors
+        if name.startswith("_"):  # generic code probes for such names, as when it searches a result for tensors
             raise AttributeError(name)
         self._refuse()
 
@@ -46,7 +49,10 @@ class Pending:
 
 
 class StaleState(Pending):
-    """Stands in for the state of a metric whose update is postponed. Any use of it keeps the batch whole."""
+    """A placeholder for the state of a metric whose update is postponed.
+
+    Any use raises `Refused`, even as an argument of a postponed call, and the batch is repeated unsplit.
+    """
 
     __hash__ = Pending._refuse
 
@@ -62,6 +68,8 @@ class _Call(NamedTuple):
 
 
 class _Output:
+    """A placeholder for a call's argument that has become the output ``name`` of the loss. `replay` fills it in."""
+
     def __init__(self, name: str, value: Any) -> None:
         self.name, self.is_scalar = name, not getattr(value, "ndim", 0)
 
@@ -70,9 +78,11 @@ class Recording:
     """The postponed calls of one forward.
 
     Attributes:
-        is_whole: Whether the forward has the whole batch and may count, so that the calls keep their arguments.
-        has_all_samples: Whether the forward has the whole batch, even if only for an audit or a measurement.
-        notes: Values that the integration merges by itself.
+        is_whole: Whether the forward has the whole batch and is not a rehearsal, so that its gradient may be kept.
+            Nothing needs merging then, and the calls keep their arguments.
+        has_all_samples: Whether the forward has the whole batch, even if only in a rehearsal such as an audit.
+        notes: Values that the integration stores with the forward and handles by itself, such as the loss weight or
+            TRL's metrics.
     """
 
     def __init__(self, *, is_whole: bool, has_all_samples: bool = False) -> None:
@@ -90,14 +100,14 @@ class Recording:
         return twin
 
     def postponed(self, name: str, function: Callable[..., Any]) -> Callable[..., Pending]:
-        """Return a stand-in for ``function`` that records its calls."""
+        """Return a replacement for ``function`` that records each call under ``name``, and returns a `Pending`."""
 
         def record(*args: Any, **kwargs: Any) -> Pending:
             label = f"{name}({args[0]})" if args and isinstance(args[0], str) else name
             while any(call.name == label for call in self._calls):
-                label += "+"
+                label += "+"  # repeated calls need distinct names for their outputs
             positional = [copy.copy(arg) if isinstance(arg, dict) else arg for arg in args]
-            self._calls.append(_Call(label, function, _map((positional, kwargs), self._as_it_is_now), Pending()))
+            self._calls.append(_Call(label, function, _map((positional, kwargs), self._snapshot), Pending()))
             return self._calls[-1].result
 
         return record
@@ -118,7 +128,7 @@ class Recording:
         """Record what the forward returns, so that `replay` returns it for the whole batch."""
         self._calls.append(_Call("result", lambda merged: merged, ([result], {}), Pending()))
 
-    def _as_it_is_now(self, value: Any) -> Any:
+    def _snapshot(self, value: Any) -> Any:
         """Copy a tensor, since the step may write to it later, as in ``self.log("term", loss); loss += penalty``."""
         if isinstance(value, StaleState):
             raise Refused(*_USES_METRIC)
@@ -134,7 +144,11 @@ class Recording:
         return value is loss or (original is loss and version == version_of(loss))
 
     def take_outputs(self, loss: Tensor) -> dict[str, Any]:
-        """Move the values out of the recorded calls, and return them by name."""
+        """Replace the values in the recorded calls by placeholders, and return the values by name.
+
+        Key-value caches are replaced by None. The result also describes each call's ``layout``: its strings, booleans
+        and Nones, and the shapes of its other values without their first dimension.
+        """
         outputs: dict[str, Any] = {}
 
         def take(call: str, layout: list[Any], value: Any) -> Any:
@@ -155,12 +169,13 @@ class Recording:
         for index, call in enumerate(self._calls):
             layout: list[Any] = []
             self._calls[index] = call._replace(arguments=_map(call.arguments, partial(take, call.name, layout)))
-            # All microbatches must agree on this: trimmed columns would come back as zeros, which a metric counts.
+            # All microbatches must have the same layout. Otherwise merging would fill the trimmed columns with zeros,
+            # which would distort a metric.
             outputs[SHAPES + call.name] = str(layout)
         return outputs
 
     def filled(self, value: Any) -> Any:
-        """After `replay`, put the results of the calls in place of their stand-ins in what a whole batch returned."""
+        """Return ``value`` with each `Pending` in it replaced by the result of its call. Call `replay` first."""
         if not self._results:
             return value
         return _map(value, lambda leaf: self._results[leaf] if isinstance(leaf, Pending) else leaf)
@@ -185,7 +200,7 @@ def _map(value: Any, change: Callable[[Any], Any]) -> Any:
 
 
 def _scalar(value: Any) -> Any:
-    """Average a value that a forced split has left with one entry per microbatch."""
+    """Average a scalar that still has one entry per microbatch, as when the user has set ``microbatches=``."""
     if isinstance(value, list) and isinstance(value[0], Real):
         return sum(value) / len(value)
     return value.float().mean() if isinstance(value, Tensor) and value.dim() else value

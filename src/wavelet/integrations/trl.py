@@ -41,15 +41,18 @@ def has_pairs(trainer: Any) -> bool:
     return is_a(trainer, "DPOTrainer", "RewardTrainer")
 
 
-def has_own_loss(trainer: Any) -> bool:
-    """Whether the loss is one of TRL's that call the other ranks only for metrics, which `merge_metrics` can do."""
+def uses_stock_loss(trainer: Any) -> bool:
+    """Whether the trainer uses TRL's unmodified SFT, DPO or reward loss.
+
+    These losses communicate with other ranks only to gather metrics, which `merge_metrics` can do in their place.
+    """
     methods = (getattr(type(trainer), name, None) for name in ("compute_loss", "_compute_loss"))
     is_unchanged = all(method is None or method.__module__.startswith("trl.") for method in methods)
     return is_a(trainer, "SFTTrainer", "DPOTrainer", "RewardTrainer") and is_unchanged and not trainer.compute_loss_func
 
 
 def switches_adapters(trainer: Any) -> bool:
-    """Whether the loss turns the adapters off to get its reference model, which freezes them for that time."""
+    """Whether the loss turns the adapters off to get its reference model. The adapters are frozen while off."""
     return (
         is_a(trainer, "DPOTrainer", "KTOTrainer")
         and trainer.ref_model is None
@@ -58,7 +61,10 @@ def switches_adapters(trainer: Any) -> bool:
 
 
 def split_pairs(batch: Mapping[str, Any]) -> tuple[int, Callable[[list[int]], Any]]:
-    """Split by pairs. A batch with anything but one row per answer or per pair counts as one sample."""
+    """Return the number of pairs in a batch, and a function that selects pairs by their indices.
+
+    The batch is treated as a single sample unless each field is a tensor with one row per answer or per pair.
+    """
     count = len(batch.get("input_ids", ())) // 2
     if not all(isinstance(field, Tensor) and field.shape[:1] in ((count,), (2 * count,)) for field in batch.values()):
         return 1, lambda _: batch
@@ -71,9 +77,10 @@ def split_pairs(batch: Mapping[str, Any]) -> tuple[int, Callable[[list[int]], An
 
 
 def without_switching_checkpointing(trainer: Any) -> AbstractContextManager[Any]:
-    """Keep TRL from turning checkpointing off and on around its reference model, which only avoids a warning.
+    """Keep TRL from turning checkpointing off and on around its reference model.
 
-    The switching leaves new hooks in the modules, so the batch could neither be split nor skip tokens.
+    TRL switches only to avoid a warning. The switching leaves new hooks in the modules, so the batch could neither be
+    split nor skip tokens.
     """
     if not is_a(trainer, "DPOTrainer", "KTOTrainer"):
         return nullcontext()
@@ -91,8 +98,11 @@ def separate_metrics(trainer: Any) -> Iterator[dict[str, list[float]]]:
 
 @contextmanager
 def _on_this_rank(trainer: Any) -> Iterator[dict[str, list[float]]]:
-    """Collect the metrics apart, and if possible without the other ranks, which may call the loss less often."""
-    gathers = dict.fromkeys(("gather", "gather_for_metrics"), torch.atleast_1d) if has_own_loss(trainer) else {}
+    """Collect the metrics in a temporary dict.
+
+    For TRL's stock losses, also turn off gathering across the ranks, since other ranks may call the loss less often.
+    """
+    gathers = dict.fromkeys(("gather", "gather_for_metrics"), torch.atleast_1d) if uses_stock_loss(trainer) else {}
     with separate_metrics(trainer) as metrics, replaced_attributes(trainer.accelerator, **gathers):
         yield metrics
 
@@ -100,7 +110,7 @@ def _on_this_rank(trainer: Any) -> Iterator[dict[str, list[float]]]:
 @contextmanager
 def whole_metrics(trainer: Any, inputs: Mapping[str, Any], parts: Parts) -> Iterator[None]:
     """Put the metrics of a whole batch into ``parts``, in place of those of an earlier attempt."""
-    if not has_own_loss(trainer):
+    if not uses_stock_loss(trainer):
         yield
         return
     weights = _weights(trainer, inputs)
@@ -112,7 +122,11 @@ def whole_metrics(trainer: Any, inputs: Mapping[str, Any], parts: Parts) -> Iter
 
 @contextmanager
 def recorded_metrics(trainer: Any, inputs: Mapping[str, Any], recording: Recording, parts: Parts) -> Iterator[None]:
-    """Record the metrics of a microbatch. The engine merges those of an unknown kind, which then go into ``parts``."""
+    """Record the metrics of a microbatch.
+
+    A metric that `_weights` lists is noted with its count, for `merge_metrics`. The engine merges any other metric as
+    an output of the loss, and the merged value then goes into ``parts``.
+    """
     weights = _weights(trainer, inputs)
     with _on_this_rank(trainer) as metrics:
         yield
@@ -132,7 +146,7 @@ def merge_metrics(trainer: Any, recordings: Sequence[Recording], parts: Parts) -
     for name in recordings[0].notes["metrics"] if recordings else ():
         parts[name] = [recording.notes["metrics"][name] for recording in recordings]
     by_rank: list[Any] = [parts]
-    if has_own_loss(trainer) and trainer.accelerator.num_processes > 1:
+    if uses_stock_loss(trainer) and trainer.accelerator.num_processes > 1:
         by_rank *= trainer.accelerator.num_processes
         dist.all_gather_object(by_rank, parts)
     for name in parts:
@@ -151,7 +165,10 @@ def merge_metrics(trainer: Any, recordings: Sequence[Recording], parts: Parts) -
 
 
 def _weights(trainer: Any, inputs: Mapping[str, Any]) -> dict[str, int]:
-    """Return the count that each known metric is a mean over. A check cannot tell, since many metrics start at zero."""
+    """Return the count that each known metric is a mean over.
+
+    The counts are hard-coded, since a check cannot infer the weighting of a metric that is zero, as many are at first.
+    """
     weights = {"num_tokens": 1}
     if is_a(trainer, "SFTTrainer") and (labels := num_labels(inputs, shifts=True)) is not None:
         weights |= dict.fromkeys(("entropy", "mean_token_accuracy"), labels)

@@ -17,10 +17,10 @@ from wavelet.waves.batch.samples import shared_out
 class BalancedBatches(Sampler[list[int]]):
     """A ``batch_sampler`` for ``DataLoader`` that gives all ranks about the same amount of work.
 
-    Each update draws its samples in random order, without replacement within an epoch. Only their assignment to batches
-    changes: one batch may hold three long texts and another ten short ones. By default ``engine.step`` averages over
-    all samples of an update, so the gradient is unchanged. The remainder of an epoch is dropped if it has fewer samples
-    than an update has batches.
+    Each update draws its samples in random order, without replacement within an epoch. The only difference from a
+    random sampler is how an update's samples are assigned to batches: one batch may hold three long texts and another
+    ten short ones. By default ``engine.step`` averages over all samples of an update, so the gradient is unchanged. The
+    remainder of an epoch is dropped if it is too small to give each batch of an update a sample.
 
     The method follows Graham, "Bounds on Multiprocessing Timing Anomalies", 1969. DFLOP (An et al., SIGMOD 2026)
     balances microbatches in the same way.
@@ -28,7 +28,8 @@ class BalancedBatches(Sampler[list[int]]):
     Args:
         costs: The cost of each sample of the dataset, in any unit, such as tokens, patches or seconds.
         batch_size: The average number of samples per batch.
-        accumulate: The engine's ``accumulate``. Higher values leave less padding.
+        accumulate: The engine's ``accumulate``. Higher values leave less padding, since more samples are sorted by
+            cost together.
         padded: Whether samples are padded to the longest of their batch. If so, a batch costs its size times its
             largest cost, and similar samples are grouped optimally. Otherwise a batch costs the sum of its samples, and
             the most expensive batch is within 4/3 of the optimum.
@@ -69,11 +70,11 @@ class BalancedBatches(Sampler[list[int]]):
         num_batches = num_ranks() * self._accumulate
         samples_by_update = order.split(self._batch_size * num_batches)
         for update, samples in enumerate(samples_by_update[: self._num_updates()]):
-            falling = sorted(samples.tolist(), key=self._costs.__getitem__, reverse=True)
-            batches = self._divide([self._costs[sample] for sample in falling], num_batches)
+            costliest_first = sorted(samples.tolist(), key=self._costs.__getitem__, reverse=True)
+            batches = self._divide([self._costs[sample] for sample in costliest_first], num_batches)
             first = own_rank() + update  # rotate which rank gets the costliest samples
             for number in range(first, first + num_batches, num_ranks()):
-                yield _for_two_waves([falling[place] for place in batches[number % num_batches]])
+                yield _for_two_waves([costliest_first[place] for place in batches[number % num_batches]])
 
     def _num_updates(self) -> int:
         num_batches = num_ranks() * self._accumulate
@@ -112,20 +113,21 @@ def _cut(costs: Sequence[float], num_shares: int) -> list[list[int]]:
 def _starts(costs: Sequence[float], num_shares: int, limit: float) -> list[int] | None:
     """Return the start indexes of non-empty shares that each cost at most ``limit``, or None if there are none."""
     starts, start = [], 0
-    for num_behind in reversed(range(num_shares)):
+    for num_later_shares in reversed(range(num_shares)):
         most = int(limit / costs[start])
         if not most:
             return None
         starts.append(start)
-        start = min(start + most, len(costs) - num_behind)
+        start = min(start + most, len(costs) - num_later_shares)
     return starts if start == len(costs) else None
 
 
-def _for_two_waves(falling: list[int]) -> list[int]:
+def _for_two_waves(costliest_first: list[int]) -> list[int]:
     """Reorder samples of descending cost so that the engine gives each of two waves about the same cost."""
-    places = list(map(iter, shared_out(len(falling), 2)))
-    turns = (1, 0, 0, 1) if len(falling) % 4 == 3 else (0, 1, 1, 0)  # the larger wave gets cheaper samples
-    order = [0] * len(falling)
-    for number, sample in enumerate(falling):
+    places = list(map(iter, shared_out(len(costliest_first), 2)))
+    # Deal the samples to the two waves in snake order: A, B, B, A, and so on.
+    turns = (1, 0, 0, 1) if len(costliest_first) % 4 == 3 else (0, 1, 1, 0)  # the larger wave gets cheaper samples
+    order = [0] * len(costliest_first)
+    for number, sample in enumerate(costliest_first):
         order[next(places[turns[number % 4]])] = sample
     return order

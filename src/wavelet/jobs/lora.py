@@ -26,11 +26,21 @@ def with_lora(
     alpha: float | None = None,
     targets: Sequence[str] | None = None,
 ) -> Any:
-    """Add LoRA adapters for one of PEFT's task types."""
+    """Return a Hugging Face model wrapped with LoRA adapters, in training mode.
+
+    Args:
+        rank: The rank of the adapters, which PEFT calls ``r``.
+        task: PEFT's task type, such as ``"CAUSAL_LM"`` or ``"SEQ_CLS"``.
+        dropout: The dropout before the adapters; by default 0.05.
+        alpha: LoRA's alpha, which scales the adapters' output by alpha / rank; by default 8.
+        targets: The last parts of the names of the modules that get adapters, or ``["all-linear"]``. The default is
+            PEFT's choice for the model type, or all linear layers if PEFT has none.
+    """
     peft = require("peft")
     usual = peft.utils.TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING.get(model.config.model_type, _ALL_LINEAR)
     modules = _target_modules(model, targets) if targets else usual
-    if Path(model.name_or_path).is_dir():  # an adapter that is saved alone must find its model from any folder
+    # Store an absolute path, so that a saved adapter finds its base model from any working directory.
+    if Path(model.name_or_path).is_dir():
         model.name_or_path = str(Path(model.name_or_path).resolve())
     dropout = _LORA_DROPOUT if dropout is None else dropout
     alpha = _LORA_ALPHA if alpha is None else alpha

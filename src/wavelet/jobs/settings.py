@@ -78,13 +78,17 @@ class FineTuning:
     """The data and settings of a fine-tuning job. Most fields are command-line options of the same name.
 
     Args:
-        data: The training data, as a file, a folder or a pattern; for a benchmark job, the folder that holds it.
+        data: The training data, as a file, a folder or a pattern. For a named job, such as ``minilm``, it is the
+            folder that holds the job's data file.
         validation: The validation data, as a file, a folder or a pattern. By default a tenth of `data`, at most 1000
             examples, is held out.
         task: ``"classification"``, ``"regression"`` or ``"lm"``; by default the columns decide.
+        text_column: The column with the text or the prompt.
+        label_column: The column with the class or the score.
         lora: The rank of LoRA adapters; by default all weights train.
-        learning_rate: AdamW's learning rate for all weights; by default 5e-5, or 2e-4 with LoRA or images. Without it,
-            ``wavelet train`` applies a classifier's ``default_rates`` instead.
+        learning_rate: AdamW's learning rate for all weights. If it is None, the job is built with 5e-5, or 2e-4 with
+            LoRA or images. For a classifier without LoRA, ``wavelet train`` then replaces that rate by the job's
+            ``default_rates``, which give the new head a higher rate than the pretrained weights.
         max_length: The number of tokens at which texts are truncated; by default the model's limit, at most 512.
         pair_column: The column with the second text of a pair, or with a text that is appended to the prompt.
         answer_column: The column with the text to generate, which is all that the loss covers.
@@ -162,7 +166,8 @@ class FineTuning:
         """Read `data` and `validation`.
 
         Args:
-            model: The name or folder of the model. Unless it is known to take images, the data decides what it is.
+            model: The name or folder of the model. If the model is known to take only images, the data is read as
+                images. Otherwise the kind of data is inferred from the files and the options.
         """
         assert self.data is not None
         return self.with_validation(self.read(self.data, for_images=model is not None and takes_only_images(model)))
@@ -175,6 +180,7 @@ class FineTuning:
 
     def released_fingerprint(self) -> str | None:
         """Return the fingerprint that the releases up to 0.5.0 saved for this data, or None if they refused it."""
+        # Those releases kept the letter that a multiple-choice option begins with, so the data is read that way.
         with keeping_own_keys(), warnings.catch_warnings():
             warnings.simplefilter("ignore")  # the first read has already warned
             try:
@@ -251,7 +257,7 @@ class FineTuning:
     def _check_roles(self) -> None:
         text = self._given("text", "prompt", "image", "text_column")
         label, answer = self._given("label", "label_column"), self._given("answer", "answer_column")
-        self._given("pair", "pair_column")
+        self._given("pair", "pair_column")  # raises if both are set
         if self.task == "lm" and label:
             raise ValueError(f"--task lm uses no labels: leave out {label}.")
         if answer and (label or self.task not in (None, "lm")):

@@ -1,4 +1,4 @@
-"""Describes why a batch runs without a feature. Logic and stored state use the code, and only people read the text.
+"""Describes why a batch runs without a feature. Decisions depend on `Refusal.code`; `Refusal.text` is for people.
 
 A refusal is returned where Wavelet decides by itself, and raised as `Refused` where it interrupts the user's loss:
 
@@ -21,31 +21,34 @@ class _Named(str, Enum):
 
 
 class Feature(_Named):
-    """An optimization that a batch can do without, at a cost in time or memory. ``Feature("name")`` adds a new one."""
+    """An optimization that a batch can do without, at a cost in time or memory.
+
+    ``Feature("name")`` creates a member for an unknown name, so that a new `AttemptFeature` needs no entry here.
+    """
 
     SPLIT = "microbatches"
     TRIM = "trimming"
     SECOND_WAVE = "a second wave"
     OVERLAP = "overlapping batches"
     INSIDE = "microbatches inside modules"
-    DROPPED_CACHES = "dropped caches"
+    DROPPED_CACHES = "dropped caches"  # a budget drops the key-value cache entries of what it recomputes
     RECOMPUTATION = "recomputation"
     PLAN = "the budget's plan"
 
     # The parts of the fast path. `Schedule.rewritten` shows their values.
-    TOKENS = "tokens"
+    TOKENS = "tokens"  # skipping
     PREFIXES = "shared prefixes"
-    FUSED_HEADS = "fused heads"
+    FUSED_HEADS = "fused heads"  # skipping in a custom autograd function that computes a few numbers per token
     QUANTIZED = "quantized layers"
-    SELECTION = "selected tokens"
+    SELECTION = "selected tokens"  # computing only the tokens that the forward selects, as with ``x[:, 0]``
     CHUNKS = "chunked loss"
     DROPOUT = "fast dropout"
     CHANNELS_LAST = "channels-last"
     FAST_CONVOLUTIONS = "fast convolutions"
     FAST_ATTENTION = "fast attention"
     PACKED_ATTENTION = "packed attention"
-    FAST_PRODUCTS = "fast products"
-    WIDENED_PRODUCTS = "widened products"
+    FAST_PRODUCTS = "fast products"  # a kernel for float32 linear layers
+    WIDENED_PRODUCTS = "widened products"  # 16-bit linear layers that are computed with float32 products
     FUSED_GELU = "fused GELU"
 
     @property
@@ -76,8 +79,9 @@ class Scope(_Named):
     UNTIL_RETRY = "until retry"
     """The check was inconclusive, perhaps because of this one batch, so it is tried again soon."""
     UNTIL_NEXT_CHECK = "until next check"
+    """The feature stays off until its next regular check."""
     FOREVER = "forever"
-    """A later check could pass only by luck."""
+    """The feature is not checked again, since a later check could pass only by luck."""
 
 
 class Code(_Named):
@@ -115,9 +119,9 @@ class Code(_Named):
     WRITES_IN_PLACE = "writes in place"
     RANDOM_NUMBERS = "random numbers"
     OWN_BACKWARD = "own backward"
-    EARLIER_GRAPH = "earlier graph"
+    EARLIER_GRAPH = "earlier graph"  # it uses a tensor that was computed with gradients before the call
     RECOMPUTES = "recomputes"
-    HIDDEN_CODE = "hidden code"
+    HIDDEN_CODE = "hidden code"  # it runs code that Wavelet cannot observe, such as a compiled forward
     READS_CACHE = "reads a cache"
 
     # The result differs from the plain loop's, or might.
@@ -125,15 +129,15 @@ class Code(_Named):
     COUPLES_SAMPLES = "couples samples"
     READS_PADDING = "reads padding"
     DIFFERENT_PREFIXES = "different prefixes"
-    OUTPUT = "output"
-    TERMS = "terms"
+    OUTPUT = "output"  # an output or a metric cannot be put together from microbatches
+    TERMS = "terms"  # no single weighting of the microbatches is known to suit all terms of the loss
     ZERO_GRADIENT = "zero gradient"
     NOT_AUDITED = "not audited"
 
     # The program is no longer the one that was checked or measured.
     LOSS_CHANGED = "loss changed"
     LOSS_RESCALED = "loss rescaled"
-    NEW_PATH = "new path"
+    NEW_PATH = "new path"  # the forward takes a path through the model whose memory was not measured
 
     # An exception was raised.
     RAISED = "raised"
@@ -149,7 +153,8 @@ class Refusal(NamedTuple):
     Args:
         code: The cause of the refusal.
         text: The cause in words, as a clause that can follow "because".
-        feature: The feature to give up. Code that serves several leaves the default, and its caller uses `of`.
+        feature: The feature to give up. A helper that several features share keeps the default, and the helper's caller
+            sets the feature with `of`.
         scope: How long the refusal holds.
     """
 
@@ -168,7 +173,7 @@ class Refusal(NamedTuple):
         return self.feature is Feature.SPLIT and (self.scope is Scope.THIS_BATCH or self.code is Code.OUTPUT)
 
     def as_note(self) -> str:
-        """Return a clause for the reason of a schedule."""
+        """Return a clause for `Schedule.reason`, which says that the feature is off and why."""
         return f"{self.feature} is off because {self.text}"
 
     def repeats(self, other: Refusal | None) -> bool:
@@ -196,7 +201,10 @@ class Refused(Exception):
 
 
 class Mismatch(Refused):
-    """A candidate differs from its reference. A plainer candidate, such as one that trims less, may still match."""
+    """A check's trial run differs from the run it is compared with. A more cautious trial may still match.
+
+    For example, microbatches may match once less of their padding is trimmed.
+    """
 
 
 class Unsuitable(Refused):

@@ -1,4 +1,15 @@
-"""Describes each value of ``update=``, for the engine's options, the memory planner and the integrations."""
+"""Lists the properties of each value of ``update=``, for the engine's options, the memory planner and the integrations.
+
+With K waves, the rules are:
+
+- ``synchronous``: Each gradient is computed at the newest weights, as in the plain loop.
+- ``predicted``: One update uses the gradients of all K waves. A wave that finishes early goes on with a prediction of
+  the new weights.
+- ``neighbour``: Each wave has its own weights and optimizer state, and steps with the mean of the last K gradients.
+- ``delayed``: Each gradient is computed at weights that are K − 1 updates old, and is applied to the newest weights.
+
+``docs/update-rules.md`` has the details, and `wavelet.engine.asynchronous.rules` implements the last three rules.
+"""
 
 from __future__ import annotations
 
@@ -22,8 +33,8 @@ class UpdateSettings:
     Args:
         accumulate: The number of batches in one update.
         clip_grad_norm: The norm to which the gradient is clipped. Infinity computes the norm without clipping.
-        resync: Under ``update="neighbour"``, the number of its own updates after which a wave averages its weights with
-            the previous wave's; None for never.
+        resync: Under ``update="neighbour"``, each wave averages its weights with the previous wave's after every
+            ``resync`` of its own updates. None means never.
     """
 
     accumulate: int = 1

@@ -121,7 +121,7 @@ def test_windows_1252_with_two_bytes_that_are_valid_utf8(read):
 
 
 def test_validation_data_has_the_form_of_the_training_data(read):
-    with pytest.raises(ValueError, match=r"classification of texts, and the training data for .* text pairs"):
+    with pytest.raises(ValueError, match=r"classification of texts, but the training data is for .* text pairs"):
         read(lines(*ROWS), like=read("premise,hypothesis,label\na,b,0\nc,d,1\n", "csv"))
 
 

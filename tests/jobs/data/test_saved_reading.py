@@ -103,7 +103,7 @@ def test_an_option_overrides_only_its_own_role():
     examples = labelled(record, "a.csv", flags="--label {kind}")
     assert (examples.pairs, examples.labels) == (expanded("It flies {n}."), ["owl"] * 6)
     assert not record.is_training_data(examples)
-    with pytest.raises(ValueError, match="training data for classification of text pairs"):
+    with pytest.raises(ValueError, match="training data is for classification of text pairs"):
         labelled(record, "b.csv", TEXTS)
 
 

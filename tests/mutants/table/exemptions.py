@@ -84,7 +84,7 @@ EXEMPTIONS = [
     Exemption(SHARDED, "BatchChoice.plain(self._context.batch, refusal)", REPORTS),
     Exemption(RELEASED, "if not context.is_last or", AS_RELEASED),
     Exemption(RELEASED, "if count < 2:", AS_RELEASED),
-    Exemption(SHARDED, "Split.whole(self._context.batch, self._unsplit)", REPORTS),
+    Exemption(SHARDED, "Split.whole(self._context.batch, self._why_not_split)", REPORTS),
     Exemption("engine/synchronous/budget/plain_loop.py", "Split.whole(context.batch, FITS)", BOUNDS_MEMORY),
     Exemption(PLANNER, "raise Refused(*(FITS", REPORTS),
     Exemption("engine/synchronous/audit/comparison.py", "model, self._baseline, choice)", BOUNDS_MEMORY),

@@ -31,7 +31,7 @@ MUTANTS = [
     Mutant(
         "user-code-installed",
         "waves/checks/user_code.py",
-        ' or definition.__globals__.get("__name__") in self._installed',
+        ' or definition.__globals__.get("__name__") in self._loss_modules',
         "",
         f"{FOUND}::test_an_installed_loss_and_its_owner_count_as_the_users",
     ),

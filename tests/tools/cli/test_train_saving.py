@@ -161,7 +161,7 @@ def test_a_torn_checkpoint_is_named_and_left_out(here, tmp_path):
     (tmp_path / "run" / "step-00000008" / ".metadata").unlink()
     code, printed = here("--steps", 8, "--save", "run", "--resume", "auto", "--json", "out.json")
     assert code == 0
-    assert set(printed.splitlines()) == {"wavelet: run/step-00000008 is torn, it has no .metadata: it is left out."}
+    assert set(printed.splitlines()) == {"wavelet: run/step-00000008 is damaged: it has no .metadata. It is skipped."}
     assert result(tmp_path, "out.json")["resumed_from"] == 4
     assert names(tmp_path / "run") == ["step-00000004", "step-00000008", "step-00000008.unreadable"]
 
@@ -233,7 +233,7 @@ def test_where_none_can_be_read_nothing_begins(here, tmp_path):
     (tmp_path / "run" / "step-00000004" / ".metadata").write_bytes(b"")
     for options in ((), ("--resume", "auto"), ("--resume", "4")):
         code, printed = here("--steps", 3, "--save", "run", *options)
-        assert (code, len(printed.splitlines()), "is torn" in printed) == (2, 1, True), printed
+        assert (code, len(printed.splitlines()), "is damaged" in printed) == (2, 1, True), printed
     assert names(tmp_path / "run") == ["step-00000004"]
     assert here("--steps", 3, "--save", "run", "--force") == (0, "")
     assert names(tmp_path / "run") == ["step-00000003"]
@@ -247,7 +247,7 @@ def test_weights_that_cannot_be_read(here, tmp_path):
     data[200] ^= 1  # in the first tensor, a weight
     file.write_bytes(data)
     code, printed = here("--steps", 8, "--save", "run", "--resume", "auto", "--json", "out.json")
-    assert (code, "The checkpoint before it is taken" in printed) == (0, True), printed
+    assert (code, "Loading the previous checkpoint instead" in printed) == (0, True), printed
     assert result(tmp_path, "out.json")["resumed_from"] == 4
 
 

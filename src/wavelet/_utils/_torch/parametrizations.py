@@ -1,4 +1,4 @@
-"""Keeps a parametrization that lasts for one forward from counting as a write to its weight.
+"""Stops a temporary parametrization from looking like a write to its weight.
 
 Registering a parametrization calls ``weight.set_(weight)``, which changes nothing but the weight's version. PEFT does
 so in each forward, for LoRA on a parameter such as the weight of fused experts.
@@ -20,7 +20,7 @@ _SETTER = "_maybe_set"
 
 def without_setting_to_itself() -> AbstractContextManager[None]:
     """Return a context in which this thread's parametrizations omit the call ``weight.set_(weight)``."""
-    return _PATCH.reporting_to(lambda: None)
+    return _PATCH.reporting_to(lambda: None)  # the listener is never called, and only marks this thread as patched
 
 
 def _install(stack: ExitStack) -> None:
@@ -31,7 +31,8 @@ def _install(stack: ExitStack) -> None:
 
         return maybe_set
 
-    if hasattr(parametrize, _SETTER):  # otherwise the call is taken for a write, and the batch runs plainly
+    # If this torch lacks the function, ``set_`` looks like a write, and the batch falls back to the plain loop.
+    if hasattr(parametrize, _SETTER):
         wrap_attribute(stack, parametrize, _SETTER, unless_itself)
 
 

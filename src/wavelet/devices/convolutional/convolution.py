@@ -34,9 +34,9 @@ class NativeConvolution(ImageLibrary):
     trial_filters: ClassVar[tuple[int, int]]
     """The number of filters in the self-test, and the channels of each filter."""
     structure = call_structure(
-        ("input", "weight", "bias", "output", "grad_input", "grad_weight", "statistics"),
-        (*WINDOW_FIELDS, "out_channels"),
-        ("lowest", "highest"),
+        ("input", "weight", "bias", "output", "grad_input", "grad_weight", "statistics"),  # pointers
+        (*WINDOW_FIELDS, "out_channels"),  # integers
+        ("lowest", "highest"),  # doubles: the bounds to which the ReLU clamps
     )
 
     def convolve(self, images: Tensor, weight: Tensor, bias: Tensor | None, window: SquareWindow) -> Tensor:
@@ -59,12 +59,14 @@ class NativeConvolution(ImageLibrary):
     ) -> tuple[Tensor | None, Tensor | None]:
         """Return the gradients of the images and of the weight, with None where ``needs`` is false.
 
-        With an ``origin``, the images are the input of a BatchNorm before the convolution. The kernel then recomputes
-        the convolution's input from the statistics and the ReLU bounds in ``origin``.
+        If ``origin`` is given, ``images`` is the tensor before the BatchNorm and the ReLU that precede the convolution.
+        The kernel applies both again, with the statistics and the bounds in ``origin``. The first result is still the
+        gradient of the convolution's own input, which comes after the BatchNorm and the ReLU.
         """
         needs_images, needs_weight = needs
         grad_input = empty_images(*images.shape) if needs_images else None
         grad_weight = weight.new_empty(weight.shape) if needs_weight else None
+        # In a backward, the kernel reads the output's gradient from the field ``output``.
         operands = {"input": channels_last(images), "weight": weight.contiguous(), "output": channels_last(gradient)}
         results = {"grad_input": grad_input, "grad_weight": grad_weight}
         if origin is not None:
@@ -86,6 +88,7 @@ class NativeConvolution(ImageLibrary):
 class NativeBlocks(NativeConvolution):
     """Convolves without groups, and with a padding of at most half the window's size.
 
+    The kernel computes the output's pixels in blocks that stay in the CPU's cache, which gives the class its name.
     `gradients` accepts an ``origin`` only for 1 × 1 filters at stride 1.
     """
 

@@ -16,7 +16,7 @@ class Words:
     """The advice in error messages, worded for the user's training framework.
 
     Args:
-        weight: How to report the weight of a part of a batch, with a placeholder for the value.
+        weight: How to report the count that a loss is a mean over, such as tokens, with a placeholder for the count.
         whole: How to give each wave a whole batch, with a placeholder for the number of batches.
         model: Which model object the loss must be computed with.
     """
@@ -33,8 +33,10 @@ class Tool:
     """The hooks of a training framework. The defaults suit the user's own loop, and an integration overrides them.
 
     Attributes:
-        shares_attributes: Whether forwards use the plain attributes of the user's modules, and not a replica's copies.
-        wants_fast_path: Whether the fast path is on by default, although the integration's options keep batches whole.
+        shares_attributes: Whether forwards use the attributes of the user's modules, and not a replica's copies. This
+            applies to attributes other than parameters, buffers and submodules.
+        wants_fast_path: Whether the fast path is on by default even if the integration's options keep batches whole.
+            Such options otherwise turn the fast path off by default, as ``microbatches=1`` does.
     """
 
     words = Words()
@@ -53,7 +55,10 @@ class Tool:
         return ""
 
     def end_part(self, loss: Tensor, outputs: Mapping[str, Any], microbatches: int) -> Mapping[str, Any]:
-        """Run after a part's real calls of the loss, given their merged results. Return the outputs for the `Step`."""
+        """Run after the loss has been computed for a wave's part of a batch, and return the outputs for the `Step`.
+
+        ``loss`` and ``outputs`` are merged over the part's ``microbatches``. They do not include any rehearsal.
+        """
         return outputs
 
 
@@ -65,10 +70,10 @@ class ToolLoss(WrappedLoss):
 
 
 def tool_of(loss: Any) -> Tool:
-    """Return the integration that has made a loss function, or the user's own loop."""
+    """Return the hooks of the integration that has made a loss function, or else the default hooks."""
     return loss.tool if type(loss) is ToolLoss else Tool()
 
 
 def without_tool(loss: Any) -> Any:
-    """Return the loss function for a trial on copies of the model, of which the integration must log nothing."""
+    """Return the loss function without its integration's hooks, so that a trial on copies of the model logs nothing."""
     return WrappedLoss(loss.call, loss.locate) if type(loss) is ToolLoss else loss

@@ -289,7 +289,7 @@ class Runner:
                         attempt.commit()
                 return choice, attempt
             except Exception as error:
-                if not recovery.give_up(error, attempt):
+                if not recovery.prepare_retry(error, attempt):
                     raise
         recovery.peers.abandon_choice()
         raise RuntimeError(

@@ -14,8 +14,13 @@ from wavelet.exchange.algorithms.strategy import Strategy, Trajectory
 def checked_peers(strategy: Strategy, me: Trajectory, period: int) -> Sequence[int] | None:
     """Return the ranks that this rank averages with, in ascending order, or None for all ranks.
 
+    Args:
+        me: This rank's state under the strategy.
+        period: The index of the period at whose end the ranks average.
+
     Raises:
-        ValueError: The peers omit this rank, or include a rank that does not name this one.
+        ValueError: The result of `Strategy.peers` omits this rank, or is not symmetric: if rank A lists rank B, then
+            B must list A.
     """
     peers = strategy.peers(me, period)
     if peers is None:
@@ -31,7 +36,14 @@ def checked_peers(strategy: Strategy, me: Trajectory, period: int) -> Sequence[i
 
 
 def checked_merge(strategy: Strategy, me: Trajectory, mean: list[Tensor] | None, *, closes: bool) -> None:
-    """Call `Strategy.merge`, or `Strategy.close` if ``closes``. The caller turns autograd off.
+    """Let the strategy update ``me.weights`` in place from the ranks' average. The caller turns autograd off.
+
+    Args:
+        me: This rank's state under the strategy.
+        mean: The ranks' average of each weight, or of the state that `Strategy.mixes` names. It is None only at a
+            flush, if no rank has trained since the ranks were last equal.
+        closes: True at a flush, which calls `Strategy.close`. False at the end of a period, which calls
+            `Strategy.merge`.
 
     Raises:
         ValueError: The method returned a value, or replaced tensors of ``me.weights`` instead of writing to them.

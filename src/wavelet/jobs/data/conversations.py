@@ -14,7 +14,10 @@ from wavelet.jobs.data.values import Record, filled, is_blank, is_messages, pars
 
 
 class Companions(NamedTuple):
-    """The columns that a conversation uses beside its prompt and its answer. `reasoning` may be a message's field."""
+    """The names of the columns that a conversation uses besides its prompt and its answer.
+
+    `reasoning` may name a key inside each message instead of a column.
+    """
 
     system: str | None = None
     history: str | None = None
@@ -46,7 +49,7 @@ def find_companions(
 def read_conversations(
     records: Sequence[Record], columns: Columns, companions: Companions, *, class_names: Mapping[str, Sequence[str]]
 ) -> list[Chat]:
-    """Return a conversation for each record. `class_names` has the names for each column of class numbers.
+    """Return a conversation for each record. `class_names` maps each column of class ids to its class names.
 
     Raises:
         ValueError: A record's messages, choices, history, system prompt or answer are malformed.
@@ -65,7 +68,7 @@ def read_conversations(
         if companions.reasoning and chat[-1].is_answer and chat[-1].content.strip():
             content = with_reasoning(chat[-1].content, record[1].get(companions.reasoning))
             chat[-1] = chat[-1]._replace(content=content)
-        chats.append(_with_beginning(chat, record, companions))
+        chats.append(_with_system_and_history(chat, record, companions))
     return chats
 
 
@@ -75,6 +78,7 @@ def _prompt(record: Record, columns: Columns, companions: Companions, question: 
     if columns.answer is None or isinstance(values[columns.text], list):
         if columns.pair:
             raise ValueError(f"{place} has messages, to which {columns.pair!r} cannot be added: put it into a message")
+        # Without an answer column, the loss covers the assistant's messages in this column.
         return read_messages(values[columns.text], place, answers=not columns.answer, reasoning=companions.reasoning)
     parts = [string_at(record, columns.text)]
     if columns.pair and columns.pair != companions.choices and not is_blank(values.get(columns.pair)):
@@ -94,7 +98,7 @@ def _answer(record: Record, column: str | None, reasoning: str | None, question:
     return [Message("assistant", question.answer if question else string_at(record, column), is_answer=True)]
 
 
-def _with_beginning(chat: Chat, record: Record, companions: Companions) -> Chat:
+def _with_system_and_history(chat: Chat, record: Record, companions: Companions) -> Chat:
     """Put the system prompt and the earlier turns before a chat's own turns."""
     place, values = record
     own_system = chat[:1] if chat[0].role == "system" else []
@@ -116,7 +120,7 @@ def _with_beginning(chat: Chat, record: Record, companions: Companions) -> Chat:
 
 
 def _earlier_turns(history: Any, place: str, companions: Companions) -> Chat:
-    """Read messages, or LLaMA-Factory's pairs of a prompt and its answer. The loss does not cover them."""
+    """Read messages, or LLaMA-Factory's ``[["prompt", "answer"], ...]``. The loss does not cover these turns."""
     history = parsed_cell(history)
     if is_messages(history):
         return read_messages(history, place, answers=False, reasoning=companions.reasoning)

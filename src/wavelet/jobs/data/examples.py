@@ -24,7 +24,8 @@ class Examples:
     """The examples that were read from data files. It unpacks as ``texts, labels``.
 
     Args:
-        texts: The texts, the first of each pair, the message before each chat's first answer, or the names of images.
+        texts: One string for each example: its text, the first text of its pair, the message before its chat's first
+            answer, or the name of its image.
         labels: The class of each text, for classification.
         pairs: The second text of each pair.
         scores: The number to predict for each text, for regression.
@@ -67,7 +68,7 @@ class Examples:
 
     @property
     def classes(self) -> list[str]:
-        """The classes that occur, in the order of their numbers if they have any, and otherwise alphabetically."""
+        """The classes that occur, in the order of their class ids if they have any, and otherwise alphabetically."""
         found = set(self.labels or ())
         if self.class_names:
             return [name for name in self.class_names if name in found]
@@ -85,7 +86,7 @@ class Examples:
 
     @property
     def form(self) -> str:
-        """The task in words."""
+        """A description of the task and its inputs, such as ``"classification of text pairs"``."""
         if self.task == "lm":
             return "language modelling with the loss on " + ("the answers" if self.chats else "all tokens")
         inputs = "images" if self.are_images else "text pairs" if self.pairs else "texts"
@@ -102,8 +103,9 @@ class DataRequest:
         form: The `Examples.form` that the data must have, or None for any.
         for_images: Whether the model is known to take images. Their column then has the role ``text``.
         must_match: Whether each of the `conditions` must match a row.
-        recorded_conditions: Those of the `conditions` that come from a saved model's training.
-        is_input_recorded: Whether the option for the text or image comes from a saved model's training.
+        recorded_conditions: The `conditions` that were restored from a saved model, and not given by the user.
+        is_input_recorded: Whether the column or template of the text or image is left to what a saved model has
+            recorded, since the user has not named one for this data.
         task: ``"classification"``, ``"regression"`` or ``"lm"``, or None to let the columns decide.
         asked: The column or template that the user has named for each role.
         templates: The templates that must be rendered into new columns.
@@ -156,7 +158,7 @@ class DataRequest:
         classes: Collection[str] | None = None,
         for_images: bool = False,
     ) -> DataRequest:
-        """Normalize the arguments of `read_examples`. `named` has the columns that they name."""
+        """Normalize the arguments of `read_examples`. `named` holds the values of the ``--*-column`` options."""
         if like:
             task, classes = like.task, set(like.labels) if like.labels else None
         by_template = {role: template.column() for role, template in templates.items()}
@@ -165,6 +167,7 @@ class DataRequest:
             source=", ".join(map(str, sources)),
             task=task,
             asked=Columns(*(normalize(name) if name else None for name in named))._replace(**by_template),
+            # A template that is just ``{x}`` reads the column ``x`` directly, and needs no rendering.
             templates=[template for template in templates.values() if template.column() is template.name],
             system=system,
             reasoning=normalize(reasoning_column) if reasoning_column else None,
@@ -182,7 +185,7 @@ class DataRequest:
         )
 
     def wanted(self) -> Wanted:
-        """Return what the request says about a file's columns and layout."""
+        """Return the options that the file readers need: the columns to expect, and how to divide a file into rows."""
         wanted = Wanted(
             Columns(*(None if isinstance(name, TemplateName) else name for name in self.asked)),
             [names for template in self.templates for names in template.needed_columns()],
@@ -199,7 +202,10 @@ class DataRequest:
         return rows
 
     def drop_from(self, rows: RowSelection, conditions: Sequence[str]) -> None:
-        """Apply some of the `conditions`. A recorded ``split=test`` does not apply to a file of only test rows."""
+        """Drop the rows that meet any of ``conditions``.
+
+        A condition from a saved model is skipped if it would drop every row, as ``split=test`` would in a test file.
+        """
         for condition in conditions:
             is_recorded = condition in self.recorded_conditions
             rows.drop(condition, must_match=self.must_match and not is_recorded, is_optional=is_recorded)
@@ -217,4 +223,4 @@ class DataRequest:
 def check_form(examples: Examples, form: str | None) -> None:
     """Raise a ValueError unless validation data has the `form` of the training data."""
     if form and examples.form != form:
-        raise ValueError(f"it is for {examples.form}, and the training data for {form}: give the same columns")
+        raise ValueError(f"it is for {examples.form}, but the training data is for {form}: give the same columns")

@@ -2,7 +2,8 @@
 
 1. Code outside the standard library and the installed packages is the user's.
 2. So are the Python modules that define the loss function and the classes of its owner, wherever they are installed.
-   The owner is the object whose method the loss is, such as a trainer of TRL, and keeps state as a user's object does.
+   The owner is the object whose method the loss is, such as a trainer of TRL. Its attributes are treated as the user's
+   state, even if its class comes from a library.
 3. The modules of torch, the standard library and Wavelet are never the user's.
 """
 
@@ -35,8 +36,8 @@ _LIBRARY_FILES = ("<frozen ", *(f"{folder}{os.sep}" for folder in _LIBRARY_FOLDE
 """The path prefixes of library files."""
 _NEVER_USERS = frozenset({"torch", "wavelet", *sys.stdlib_module_names})
 _MAX_REMEMBERED_FUNCTIONS = 4096
-"""More than a loss reaches. There is a limit since a program may compile functions without end."""
-_ONLY_COPY = frozenset({"COPY", "DUP_TOP", "EXTENDED_ARG"})
+"""The cache size of `names_in`. It exceeds what a loss needs, but is finite, as a program may keep generating code."""
+_SKIPPED_OPCODES = frozenset({"COPY", "DUP_TOP", "EXTENDED_ARG"})
 """The bytecode instructions that may stand between an object and its attribute, as in an augmented assignment."""
 
 
@@ -45,7 +46,7 @@ class UserCode(NamedTuple):
 
     Args:
         function: The loss function, which may be any callable.
-        owner: The object whose method the function is or replaces, or None.
+        owner: The object that the function is a method of, or None. The function may also replace such a method.
         owner_name: The name of the owner in messages.
         postponed: The owner's methods that run once after the batch, however often the function calls them.
         includes_hooks: Whether the forward hooks of the model's layers count as a part of the function.
@@ -73,7 +74,7 @@ class UserCode(NamedTuple):
 
 @dataclass(frozen=True)
 class WrappedLoss:
-    """The loss function that an integration gives to the engine, which says where the user's own is."""
+    """The loss function that an integration gives to the engine. ``locate()`` returns the user's code that it wraps."""
 
     call: Callable[[nn.Module, Any], Any]
     locate: Callable[[], UserCode]
@@ -90,14 +91,15 @@ class UsersModules:
         function = code.function.__func__ if type(code.function) is MethodType else code.function
         if type(function) is FunctionType:
             names.append(getattr(inspect.unwrap(function), "__module__", None) or "")
-        self._installed = {name for name in names if name.partition(".")[0] not in _NEVER_USERS}
+        # By rule 2, these modules are the user's even if they belong to an installed package.
+        self._loss_modules = {name for name in names if name.partition(".")[0] not in _NEVER_USERS}
 
     def define(self, definition: type | ModuleType | FunctionType) -> bool:
         """Whether a class, a Python module or a function is the user's."""
         if isinstance(definition, FunctionType):  # a decorator copies ``__module__``, but not the globals
             is_in_library = definition.__code__.co_filename.startswith(_LIBRARY_FILES)
-            return not is_in_library or definition.__globals__.get("__name__") in self._installed
-        if isinstance(definition, type) and definition.__module__ in self._installed:
+            return not is_in_library or definition.__globals__.get("__name__") in self._loss_modules
+        if isinstance(definition, type) and definition.__module__ in self._loss_modules:
             return True
         return not is_installed(definition)
 
@@ -143,6 +145,7 @@ class AttributeNames:
     def add_texts(self, texts: Collection[str]) -> None:
         """Add the string constants of a function that computes attribute names."""
         self.whole.update(texts)
+        # A constant that begins or ends with an underscore, and has other characters too, may be part of a name.
         self.affixes.update(text for text in texts if text.strip("_") not in (text, ""))
 
     def update(self, other: AttributeNames) -> None:
@@ -190,12 +193,12 @@ def names_in(code: CodeType) -> CodeNames:
     """Return the names in a function and its nested functions. The result is shared, and must not be changed.
 
     For example, ``self.args.weight *= decay`` names the global ``decay`` and the attributes ``args`` and ``weight``. It
-    assigns ``weight``, which it names right after ``args``.
+    assigns ``weight``, and its ``pairs`` include ``("self", "args")`` and ``("args", "weight")``.
     """
     names = CodeNames()
     previous = ""
     for instruction in dis.get_instructions(code):
-        if instruction.opname in _ONLY_COPY:
+        if instruction.opname in _SKIPPED_OPCODES:
             continue
         name = _name_in(instruction)
         if instruction.opname == "IMPORT_NAME":

@@ -1,4 +1,4 @@
-"""The reasons for which several kernels leave a call to torch. A kernel records its reason with `Ledger.decline`."""
+"""Shared reasons why a kernel falls back to torch. A kernel records its reason with `Ledger.decline`."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def decline_call(ledger: Ledger, func: Any, reason: Refusal) -> None:
 def against_image_kernels() -> Refusal | None:
     """Return why no image kernel may run in this thread's autograd state, or None.
 
-    A saved-tensor hook would see our layout, and may round what a kernel saves.
+    A saved-tensor hook would see Wavelet's channels-last tensors, and might round the tensors that a kernel saves.
     """
     if has_users_saved_tensor_hooks():
         return SAVED_TENSOR_HOOKS

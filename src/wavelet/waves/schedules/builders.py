@@ -13,7 +13,7 @@ Tail = Literal["shared", "alone", "unchanged"]
 
 @lru_cache
 def serial(microbatches: int, threads: int) -> Schedule:
-    """Run each forward and then its backward on the caller's thread, with all threads."""
+    """Run each forward and then its backward on the caller's thread, with all intra-op threads."""
     pairs = ((Action("forward", index, threads), Action("backward", index, threads)) for index in range(microbatches))
     return Schedule("serial", microbatches, 1, tuple(action for pair in pairs for action in pair))
 
@@ -25,19 +25,23 @@ def tick_tock(microbatches: int, threads: int, waves: int = 2, tail: Tail = "sha
         tick-wave | forward 1 | backward 1 | forward 3  | backward 3 |
         tock-wave             | forward 2  | backward 2 | forward 4  | backward 4 |
 
-    `wavelet.waves.executor` runs this. For whole batches, `wavelet.engine.synchronous.overlap.overlapper` chooses it,
-    and `wavelet.waves.overlap.valley` keeps each forward within the memory that the backward frees. The paper's rule,
-    which overlaps across updates, is `wavelet.engine.asynchronous.rules.neighbour`.
-
     The first forward runs alone and takes all threads. ``tail`` says how the last backward uses the threads that
-    become idle. With ``"shared"``, the wave before it takes over weight gradients. With ``"alone"``, it waits and takes
-    all threads, which suits frozen weights, where a backward ends together with the forward beside it. With
-    ``"unchanged"``, the last backward keeps one wave's share of the threads, and the others stay idle.
+    become idle:
+
+    - ``"shared"``: The previous microbatch's wave computes weight gradients for the last backward.
+    - ``"alone"``: The last backward waits for the earlier backwards, and then takes all threads. This suits frozen
+      weights, where a backward takes about as long as a forward.
+    - ``"unchanged"``: The last backward keeps one wave's share of the threads, and the other threads stay idle.
+
+    `wavelet.waves.executor` runs this schedule. For whole batches, `wavelet.engine.synchronous.overlap.overlapper`
+    chooses it, and `wavelet.waves.overlap.valley` keeps each forward within the memory that the backward frees. The
+    Wavelet paper also overlaps across updates, which `wavelet.engine.asynchronous.rules.neighbour` implements.
     """
     waves, last = min(waves, microbatches), microbatches - 1
     share = max(1, threads // waves)
     actions = []
     for index in range(microbatches):
+        # Once all waves are in use, a forward waits for the backward of its wave's previous microbatch.
         actions.append(Action("forward", index, share if index else threads, after=(index - waves,) * (index >= waves)))
         if index < last:
             actions.append(Action("backward", index, share, index % waves))
@@ -52,7 +56,7 @@ def tick_tock(microbatches: int, threads: int, waves: int = 2, tail: Tail = "sha
 
 
 def over_batches(schedule: Schedule, batches: int) -> Schedule:
-    """Return the schedule to report for one of ``batches`` whole batches that have overlapped.
+    """Return the schedule that is reported for each batch after ``batches`` unsplit batches have overlapped.
 
     ``schedule`` is the one that ran, whose actions treat each batch as a microbatch.
     """
@@ -82,8 +86,9 @@ def inside_modules(calls: Sequence[tuple[str, Schedule]], threads: int, *, shard
 def split_backward(threads: int) -> Schedule:
     """Keep the batch whole; a second wave computes weight gradients while the first computes input gradients.
 
-    If a wave has several threads, the backward runs on a wave too, so that the caller's thread count never changes.
-    Otherwise OpenMP would stop and start threads in every batch, and torch would clear its cache of convolutions.
+    If each wave has several intra-op threads, the backward also runs on a wave's thread instead of the caller's, so
+    that the caller's thread count never changes. A changing count would make OpenMP stop and start threads in every
+    batch, and would make torch clear its cache of convolutions.
     """
     share = max(1, threads // 2)
     backward = Action("backward", 0, share, 1 if share > 1 else None)
@@ -100,12 +105,13 @@ def layer_by_layer(microbatches: int, joined: int, threads: int, waves: int = 1)
     """
     first, waves = microbatches - joined, min(waves, joined)
     usual = tick_tock(microbatches, threads, waves) if waves > 1 else serial(microbatches, threads)
+    # Keep the forward and backward of each earlier microbatch, and the forward of the first joined microbatch.
     actions = list(usual.actions[: 2 * first + 1])
     actions += [
         Action("forward", index, threads, after=tuple(range(first))) for index in range(first + 1, microbatches)
     ]
     for wave in range(waves):
         *joins, last = range(first + wave * joined // waves, first + (wave + 1) * joined // waves)
-        runs_on = wave if wave < waves - 1 else None
+        runs_on = wave if wave < waves - 1 else None  # the last wave runs on the caller's thread
         actions.append(Action("backward", last, max(1, threads // waves), runs_on, joins=tuple(joins)))
     return Schedule("layer by layer", microbatches, waves, tuple(actions))

@@ -2,7 +2,7 @@
 
 | The error | What is given up |
 |---|---|
-| A refusal that names a feature | What that feature's `give_up` says, which is nothing if another check may help |
+| A refusal that names a feature | That feature's `give_up` decides. The feature may stay on and be checked again |
 | A failed audit | The feature that it names |
 | Data that do not suit some features | Those features, for this batch alone |
 | A forward that calls unaudited code | Nothing; the next attempt is checked and audited first |
@@ -37,7 +37,7 @@ _LEFT_OUT = "this batch's audit has left that out to look for a fault"
 
 
 class Recovery:
-    """Carries one batch from each attempt to the next. The runner calls `give_up` after each error.
+    """Carries one batch from each attempt to the next. The runner calls `prepare_retry` after each error.
 
     Args:
         request: Gives the factor by which each attempt multiplies the gradient.
@@ -49,7 +49,7 @@ class Recovery:
             already sent needs a correction.
     """
 
-    _is_bounded = False
+    _is_bounded = False  # whether there is a memory budget; `BudgetRecovery` overrides it
 
     def __init__(
         self, model: Model, device: Device, request: GradientRequest, peers: Peers, standing: Sequence[Refusal]
@@ -71,8 +71,11 @@ class Recovery:
         is_repeated = any(refusal not in self._standing for refusal in self.retry.refusals.values())
         return Attempt(workspace, choice, self._request, self.peers, is_repeated=is_repeated)
 
-    def give_up(self, error: Exception, attempt: Attempt | None) -> bool:
-        """Prepare the next attempt, or return False if none could succeed. Without ``attempt``, choosing has raised."""
+    def prepare_retry(self, error: Exception, attempt: Attempt | None) -> bool:
+        """Prepare the next attempt after ``error`` and return True, or return False if no attempt could succeed.
+
+        ``attempt`` is the attempt that has failed, or None if the error was raised while the features were chosen.
+        """
         self._has_garbage = True
         may_repeat = False
         try:
@@ -104,11 +107,15 @@ class Recovery:
             self._device.give_back()
 
     def take_correction(self) -> Gradients | None:
-        """After the last attempt, return what must be added to a gradient that other ranks have; usually None."""
+        """After the last attempt, return the correction to a gradient that was already sent; usually None."""
         return None if self._correction is None else self._correction.take()
 
     def _after_audit(self, refusal: Refusal) -> None:
-        """Give up the feature that an audit suspects. The previous suspect is cleared, so it gets a neutral reason."""
+        """Give up the feature that an audit suspects.
+
+        A further mismatch means that the previous suspect was not the cause. That feature stays off for this batch, but
+        gets a reason that does not blame it.
+        """
         if refusal.code is Code.DIFFERENT_RESULT:
             if self._suspect is not None:
                 self.retry.give_up([self._suspect._replace(code=Code.NOT_AUDITED, text=_LEFT_OUT)])
@@ -116,11 +123,12 @@ class Recovery:
         self.retry.give_up([refusal])
 
     def _after_choosing(self, error: Exception) -> bool:
-        if is_own_fault(error) and not self._has_choice_faulted:  # the plain way is chosen by the same code
+        # Retry only once after a fault, since the same faulty code also chooses the attempt without features.
+        if is_own_fault(error) and not self._has_choice_faulted:
             self._has_choice_faulted = True
             self.retry.after_fault(error)
             return True
-        return False  # the checks turn what the loss raises into refusals themselves
+        return False  # no retry can help, since the checks already turn the loss's errors into refusals
 
     def _after_attempt(self, error: Exception, attempt: Attempt) -> bool:
         if isinstance(error, CallsDDP):
@@ -152,6 +160,7 @@ class Recovery:
             feature.give_up(error, self.retry)
 
     def _take_back(self, error: Refused, attempt: Attempt) -> None:
+        """Make the next attempts compute, on this rank alone, a correction to the gradient that ``attempt`` sent."""
         self._correction = Correction(self._model, attempt, error.refusal)
         self._request = self._correction.request
         self.peers = LocalPeers()

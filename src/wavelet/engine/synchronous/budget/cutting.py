@@ -22,13 +22,13 @@ from wavelet.waves.skipping.fast_path import FastPath
 _ROOM_FOR_OVERLAP = 1.7
 """The activation memory, as a multiple of one microbatch's peak, at which two waves hardly wait for each other."""
 _MAX_COUNT_GROWTH = 3
-"""The most by which making room for a second wave may multiply the microbatches, before their overhead outweighs it."""
+"""No room is left for a second wave if that needs tiny microbatches, and more than this many times as many of them."""
 _MIN_ROWS_UNCHECKED = 2
-"""The fewest samples in a measurement if no check has run the loss on one sample, since many losses raise on one."""
+"""The fewest samples to measure if no check has shown the minimum. Many losses raise an error for a single sample."""
 
 
 class Cut(NamedTuple):
-    """The sample indices of each microbatch, in two orders.
+    """The sample indices of each microbatch. The two orders may be the same.
 
     Args:
         longest_first: The microbatches in the order in which they are measured.
@@ -40,7 +40,7 @@ class Cut(NamedTuple):
 
 
 def rows_or_one(context: BatchContext) -> Rows:
-    """Return a batch's samples. A batch whose samples cannot be told apart counts as one."""
+    """Return a batch's samples. A batch that cannot be split into samples is treated as a single sample."""
     if isinstance(context.rows, Rows):
         return context.rows
     return Rows(context.batch, 1, lambda _: context.batch, is_aligned=False)
@@ -55,13 +55,16 @@ def fitting_for(
     waves: int,
     fast: FastPath | None,
 ) -> tuple[Fitting, list[list[int]]]:
-    """Return the `Fitting` for a batch, and the sample indices of each microbatch, with the longest samples first.
+    """Return a `Fitting`, which bounds the memory of any group of the batch's samples, and the groups in ``split``.
+
+    Each group lists the sample indices of one microbatch, longest first. The groups are sorted by their longest sample.
 
     Args:
         split: The microbatches that were chosen for speed, or the whole batch.
         meter: Measures the memory of a microbatch by running it.
         footprint: Returns the measurements so far, given a number of recomputed blocks.
         room: The bytes available for activations.
+        waves: The number of waves, which share the intra-op threads if the batch is split.
         fast: The fast path with which the batch will run, or None.
     """
     rows = rows_or_one(context)
@@ -82,6 +85,7 @@ def fitting_for(
     else:
         min_rows = _MIN_ROWS_UNCHECKED
     blocks = [] if model.is_compiled() else recomputable(model.module)
+    # Whether the real backward will write weight gradients directly into ``.grad``.
     direct = (split.verdict is not None or fast is not None) and not model.wrappers
     fitting = Fitting(meter, footprint, blocks, select, min_rows, room, direct, threads, fast)
 
@@ -107,6 +111,7 @@ def cut_to_fit(
     Args:
         evidence: What the gradient check has found, such as the padding that is trimmed.
         fitting: Bounds the memory of any group of the batch's samples, and measures where it must.
+        groups: The sample indices of each microbatch, sorted as by `fitting_for`: the longest sample must come first.
     """
     rows = rows_or_one(context)
     lengths = sample_lengths(rows, evidence.sides)

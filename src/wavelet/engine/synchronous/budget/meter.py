@@ -1,8 +1,8 @@
 """Measuring the memory of a microbatch by a forward and a backward that leave no trace.
 
-A measurement runs the real operators, with dropout, but alone: its collectives are answered locally, DDP is bypassed,
-and gradient hooks are off. Each trained parameter has a gradient of zeros beforehand, so that only activations and
-temporaries count.
+A measurement runs the real operators, with dropout, but without the other ranks: collectives are simulated on this
+rank, DDP is bypassed, and gradient hooks are off. Each trained parameter has a gradient of zeros beforehand, so that
+only activations and temporaries are measured.
 """
 
 from __future__ import annotations
@@ -55,9 +55,9 @@ from wavelet.waves.turns import Turns
 
 _Result = TypeVar("_Result")
 _RETIMING_FACTOR = 3
-"""A microbatch is timed if it exceeds the last timed one by this factor. Small ones mostly time overhead."""
+"""A microbatch this many times larger is timed again, since a small microbatch's time is mostly overhead."""
 _IN_MODULE = "module"
-"""The name of the heap marks at which a module would run its microbatches."""
+"""The label of the memory readings (heap marks) that are taken where a module would run its microbatches."""
 
 
 class _Step(NamedTuple):
@@ -71,6 +71,8 @@ class _Step(NamedTuple):
 
 class Meter(CheckClock):
     """Measures the memory and time of microbatches. Gradients are not counted, since they are resting memory.
+
+    The base class `CheckClock` adds up the time that the measurements take.
 
     Args:
         model, device, options: The engine's model, device and options.
@@ -93,7 +95,7 @@ class Meter(CheckClock):
         self.last_fast_path: FastPath | None = None
 
     def has_raised(self, error: Exception) -> bool:
-        """Whether an error comes from the last measurement, and so may be due to the samples that it was made on."""
+        """Whether the last measurement raised ``error``, which may then be due to the choice of measured samples."""
         return id(error) == self._last_error
 
     def keep_caches(self, keeps_caches: bool) -> None:
@@ -142,9 +144,18 @@ class Meter(CheckClock):
     def measure_whole(
         self, batch: Any, recomputed: Sequence[nn.Module], fast: FastPath | None, inside: InsideModules | None
     ) -> BlockBytes | None:
-        """Return a whole batch's memory in the form of `WholeBatch.bound`, or None if it must be measured again.
+        """Measure the memory of a batch that the loss function gets unsplit.
 
-        A measurement is invalid if a module was refused during it, or if it includes the memory of a check.
+        Args:
+            recomputed: The blocks that are recomputed in the backward.
+            fast: The fast path of the real run, or None.
+            inside: The feature that runs some modules as microbatches, or None. Those microbatches are left out of the
+                measurement, which covers only the memory around them.
+
+        Returns:
+            The memory as a single block, with two numbers: the peak bytes, and as ``saved`` the most bytes that are
+            held where a module would run its microbatches. The result is None if the batch must be measured again,
+            because ``inside`` has asked for a new plan, or has run a check whose memory is part of the measurement.
         """
         direct = fast is not None and not self._model.communicates
         return _padded_if_possible(_Step(batch, recomputed, direct, fast), partial(self._measure_whole, inside=inside))
@@ -153,6 +164,7 @@ class Meter(CheckClock):
         batch = move(step.batch, None, copy=True)
         fast = step.fast and replace(step.fast)  # a copy has a ledger of its own
         heap = record_heap(self._model.device)
+        # This copy of ``inside`` takes a memory reading in place of each module's microbatches, and stops at a failure.
         imitation = inside and replace(inside, stand_in=partial(heap.mark, _IN_MODULE), is_lenient=False)
         with self._rehearsal(has_gradients=True) as (stack, observer), _ending_at_refused_module(), heap:
             self.last_fast_path = fast
@@ -166,7 +178,7 @@ class Meter(CheckClock):
             outside_heap = NODE_BYTES * len(graph.nodes) + _bytes_in(batch)
             if fast is not None:
                 fast.prepare_kernels(lambda: graph)
-                fast.announce(graph)
+                fast.announce(graph)  # lets FSDP notice the backward
             self._backward(loss, stack, Watcher(), direct=step.direct)
         self._device.give_back()
         if imitation is not None and (imitation.num_checks or imitation.failure):
@@ -179,19 +191,21 @@ class Meter(CheckClock):
         """Find the blocks if they are not known, and measure the bytes and, if need be, the seconds of each."""
         module = self._model.module
         shapes = shapes_in(step.batch)
-        is_one_block = bool(step.recomputed) or self._model.is_compiled()  # hooks cannot follow the module calls then
+        # Hooks cannot follow the module calls of a model that is compiled or recomputes blocks.
+        is_one_block = bool(step.recomputed) or self._model.is_compiled()
         if not footprint.blocks:
             footprint.divide((None,) if is_one_block else self._find_blocks(footprint, step))
         num_blocks = len(footprint.blocks)
 
         recorder = BytesRecorder(module, num_blocks, self._device, _bytes_in(step.batch), gradients_stay=False)
-        # A hook would leave a weight's gradient to autograd, whose temporary the real backward does not make.
-        path = self._run(footprint, step, recorder, recorder.recording(hooked=False), counts_calls=not is_one_block)
+        # Record without gradient hooks. With a hook, autograd would compute each weight's gradient in a temporary
+        # tensor, which the real backward does not allocate.
+        calls = self._run(footprint, step, recorder, recorder.recording(hooked=False), counts_calls=not is_one_block)
         if footprint.timed is None or elements(shapes) > _RETIMING_FACTOR * footprint.timed[0]:
             clock = SecondsRecorder(num_blocks, self._device)
             self._run(footprint, step, clock, _timing(clock, threads))
             footprint.note_seconds(elements(shapes), clock.result())
-        footprint.add(shapes, recorder.result(), path)
+        footprint.add(shapes, recorder.result(), calls)
         self._device.give_back()  # the profiler's records would stay resident
 
     def _find_blocks(self, footprint: Footprint, step: _Step) -> tuple[str | None, ...]:

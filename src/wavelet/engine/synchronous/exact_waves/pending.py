@@ -2,9 +2,10 @@
 
 1. Until a bucket is updated, a `Guard` makes any operator on its weights or their optimizer state wait for that.
 2. While the user's code runs, even the lookup ``module.weight`` waits; see `wavelet._utils._torch.lookups`.
-3. The buckets are updated in the order in which they arrive. What the next forward has not used is updated at its end.
+3. The buckets are updated in the order in which they arrive. Any remaining buckets are updated after the next forward.
 
-No decision depends on what has arrived yet, and waiting needs no action from another rank.
+No decision depends on which transfers have finished, so the results do not depend on timing. Waiting needs no action
+from another rank, so the ranks may use their weights at different points without a deadlock.
 """
 
 from __future__ import annotations
@@ -38,9 +39,10 @@ class _Part(NamedTuple):
 
 
 class DeferredUpdate:
-    """The parts of an engine's last update that have not been applied yet. It is true while there are any.
+    """The parts of an engine's last update that have not been applied yet.
 
-    The guarded tensors keep this object alive, so they get their update even if the engine has been dropped.
+    ``bool(update)`` is True while any part remains. The guarded tensors keep this object alive, so they get their
+    update even if the engine has been dropped.
 
     Args:
         on_failure: Called with the error if a part cannot be applied, after which the training must not go on.
@@ -49,7 +51,7 @@ class DeferredUpdate:
     def __init__(self, on_failure: Callable[[BaseException], None]) -> None:
         self._on_failure = on_failure
         self._parts: deque[_Part] = deque()
-        self._guards: list[Guard] = []  # kept from update to update, since each guard defines classes
+        self._guards: list[Guard] = []  # reused for each update, since a new guard would define new tensor subclasses
         self._lock = threading.RLock()  # any thread may use a weight
         self._lookups = ExitStack()
         quiet_before_fork(self)
@@ -79,7 +81,7 @@ class DeferredUpdate:
     wait_until_idle = finish  # a forked process would wait for a transfer that only its parent receives
 
     def watch_lookups(self) -> None:
-        """Apply rule 2 until `ignore_lookups`, or until the update is finished."""
+        """Make lookups such as ``module.weight`` wait for the update, until `ignore_lookups` or the update's end."""
         with self._lock:
             if self._parts:
                 self._lookups.enter_context(updating_on_lookup())
@@ -99,7 +101,8 @@ class DeferredUpdate:
     def _finish_through(self, position: int) -> None:
         self._finish_while(lambda: self._guards[position].is_raised)
 
-    # The first use of a weight may be in a compiled function, on one rank alone.
+    # The first use of a weight may be inside a compiled function. Keep the update out of that function's graph, so that
+    # the update runs eagerly here, as it does on the ranks whose first use is not compiled.
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _finish_while(self, is_needed: Callable[[], bool]) -> None:
         with self._lock:
@@ -108,7 +111,7 @@ class DeferredUpdate:
             with draining():
                 try:
                     while is_needed():
-                        self._make_next_part()
+                        self._apply_next_part()
                 except Exception as error:
                     self._give_up(error)
                     raise
@@ -116,7 +119,7 @@ class DeferredUpdate:
                     if not self._parts:
                         self._lookups.close()
 
-    def _make_next_part(self) -> None:
+    def _apply_next_part(self) -> None:
         part = self._parts[0]
         part.transfer.wait()
         with interrupts_later():
@@ -125,7 +128,7 @@ class DeferredUpdate:
             self._parts.popleft()
 
     def _give_up(self, error: Exception) -> None:
-        """Hand back the remaining tensors as they were before the update, so that the model can still be saved."""
+        """Remove the guards from the remaining tensors without updating them, so that the model can still be saved."""
         while self._parts:
             self._parts.pop().guard.lower()
         self._on_failure(error)

@@ -1,7 +1,18 @@
 """The interface of a feature: one way in which an attempt at a batch differs from the plain loop.
 
-An attempt has an ordered list of features, which is empty for the plain loop. An earlier feature is nearer to the loss,
-is verified first, and is the first to be given up after a failed audit. Every method has a default.
+An attempt has an ordered list of features, which is empty for the plain loop. The first feature's `forward` is the
+innermost context around the loss function. That feature is also verified first, and is the first to be given up after
+a failed audit.
+
+An attempt calls these methods of each feature, all of which have defaults:
+
+1. `forward` surrounds each call of the loss function.
+2. `after_forward`, `program` and `after_program` follow each call, before its backward.
+3. `noted_failure` follows the last backward.
+4. `conclude` ends a batch that counts, which means that its gradient is kept. After an error, `give_up` says instead
+   what the next attempt must do without.
+
+``docs/design.md`` has an example of a new feature.
 """
 
 from __future__ import annotations
@@ -80,12 +91,15 @@ class AttemptFeature:
         verdict_type: The class of the feature's record for each kind of batch. The records are saved with the engine.
         remedy: The advice that ends the warning if the feature fails an audit after earlier batches have used it.
         changes_forward: Whether the feature does more than reorder the backward.
-        is_verified: Whether the feature may stop a forward at any point, or fail after the backward.
-        bypasses_ddp: Whether the forwards leave out DDP, which then gets only their loss.
+        is_verified: Whether the feature is verified on every batch. A failed verification may stop a forward at any
+            point, or reject the attempt after its backward, so the attempt must be ready to be undone.
+        bypasses_ddp: Whether the forwards call the module that DDP wraps directly. Only the finished loss then passes
+            through DDP, so that DDP still reduces the gradient.
         restores_model: Whether undoing the attempt must restore all attributes of the model's modules.
         splits: Whether the feature calls the loss or a module for a part of the samples at a time.
-        omits_padding: Whether the feature may omit padding, so that audits must see each form of padding.
-        skips: Whether made-up values stand in for the omitted tokens.
+        omits_padding: Whether the feature may trim or skip padding. Audits must then see each form of padding that
+            occurs, such as padding on the left or a text without tokens.
+        skips: Whether tensors hold stand-ins at the omitted tokens. This is true of skipping, but not of trimming.
         rounds_otherwise_in_audit: Whether an audited run rounds differently from a run that is not audited.
         ledger: The record of the rewritten operators, if this feature has the function mode that rewrites them.
         num_checks: The number of checks that the feature has run inside the attempt.
@@ -109,7 +123,10 @@ class AttemptFeature:
 
     @classmethod
     def choose(cls, context: BatchContext, verdict: Any) -> AttemptFeature | None:
-        """Return the feature for a batch that gains from it. The chooser asks the classes in its ``FEATURES``."""
+        """Return the feature if the batch gains from it, or else None. The chooser asks each class in ``FEATURES``.
+
+        ``verdict`` is the feature's record for this kind of batch, an instance of `verdict_type`.
+        """
         return None
 
     def parts(self) -> list[Feature]:
@@ -129,7 +146,13 @@ class AttemptFeature:
     # What the feature verifies.
 
     def after_forward(self, forward: FinishedForward, result: Result, changes: ForwardVerification) -> Result:
-        """Verify a forward before its backward, and return its result. ``changes`` knows what the forward wrote."""
+        """Verify a forward before its backward, and return ``result`` with any findings of the feature added.
+
+        Args:
+            forward: The call of the loss function that has returned.
+            result: What the loss function has returned, such as the loss and the outputs.
+            changes: The record of what the forward has written to.
+        """
         return result
 
     def noted_failure(self) -> Refusal | None:
@@ -143,14 +166,21 @@ class AttemptFeature:
         return copy(self)
 
     def program(self) -> Set[str]:
-        """Name what the feature has done in the forwards so far. A new name has the batch audited before it counts."""
+        """Return names for what the feature has done in the forwards so far.
+
+        If no audit has seen one of the names, the batch is audited before its gradient is accepted.
+        """
         return frozenset()
 
     def after_program(self) -> None:
-        """Verify what only an audit can allow, once a new `program` has had its chance to get one."""
+        """Raise `Refused` if the forward has done something that needs an audit, and that no audit has covered.
+
+        This is called after the names from `program` have been compared with the audited names. So a new name leads to
+        an audit before this method can refuse the feature.
+        """
 
     def unchecked_parts(self) -> list[Feature]:
-        """Return the parts that nothing but an audit compares with the plain loop, and that wait for one."""
+        """Return the parts that have no check of their own, and so must not be used before an audit has passed."""
         return self.parts()
 
     def awaits_comparison(self) -> bool:
@@ -167,8 +197,9 @@ class AttemptFeature:
     def complete_check(self, terms: Terms, results: Sequence[Result]) -> bool:
         """Finish a check that `awaits_whole_batch`, and return whether it passes.
 
-        ``terms`` are the terms of the plain loop's loss. ``results`` come from the forwards of an attempt whose
-        gradient has matched the plain loop's.
+        Args:
+            terms: The summands of the plain loop's loss, each with its factor and its divisor.
+            results: The results of the forwards of an attempt whose gradient has matched the plain loop's.
         """
         return True
 
@@ -181,7 +212,7 @@ class AttemptFeature:
         return 0
 
     def note_audited(self, *, has_all_features: bool) -> None:
-        """Note a passed audit. ``has_all_features`` is False if a mismatch has first cost the batch a feature."""
+        """Note a passed audit. ``has_all_features`` is False if the audit passed only after a feature was given up."""
 
     # What the feature learns from the outcome.
 
@@ -205,15 +236,16 @@ class AttemptFeature:
         retry.give_up([refusal_for(error, "the loss").of(self.name)])
 
     def conclude(self, schedule: Schedule, elements: int) -> Schedule:
-        """Note that the batch has counted, and add to its schedule what the feature has done.
+        """Note that the batch's gradient was accepted, and return ``schedule`` with what the feature has done added.
 
-        ``elements`` is the size of the batch, or 0 if it has lacked features that wait for an audit.
+        ``elements`` is the number of tensor elements in the batch, from which a feature can learn at which sizes it is
+        useful. It is 0 if some features were off because they await an audit, since such a batch is not typical.
         """
         return replace(schedule, rewritten=(*schedule.rewritten, self.name.value))
 
 
 class PlannedFeature(AttemptFeature):
-    """A feature that the schedule or a budget's plan carries out. It is listed so that an audit can give it up."""
+    """A feature that the schedule or a budget's plan implements. It is listed so that an audit can give it up."""
 
     is_verified = False
     restores_model = False

@@ -63,7 +63,7 @@ class Sharding:
         self.gathering = Gathering()
 
     def peers(self, runner: Runner, context: BatchContext, on_begin: Callable[[], None] | None) -> ShardedPeers:
-        """Return the hooks through which the attempts at one batch communicate."""
+        """Return the hooks through which the attempts at one batch communicate. `ShardedPeers` lists the arguments."""
         return ShardedPeers(self, runner, context, on_begin)
 
     def on_any_rank(self, flag: bool) -> bool:
@@ -71,9 +71,12 @@ class Sharding:
         return bool(sum_over_shards(torch.tensor(float(flag)), self._shard))
 
     def weigh(self, weight: float, counts: dict[str, float]) -> tuple[float, float]:
-        """Return the weight of this rank's batch, and the mean weight over the ranks.
+        """Return the loss weight of this rank's batch, and the mean loss weight over the ranks. This is a collective.
 
-        If the ranks agree on one of the ``counts``, such as the number of target tokens, it replaces ``weight``.
+        Args:
+            weight: The loss weight to use if the ranks have no count in common.
+            counts: The counts that this rank's loss may be a mean over, such as its target tokens, by name. If all
+                ranks have a count of the same name, each rank's own value of that count is its loss weight.
         """
         offered = offer(counts)
         sums = sum_over_shards(torch.cat([offered.new_tensor([weight, 1]), offered]), self._shard)
@@ -91,20 +94,26 @@ class Sharding:
 
 
 class _Mode(Enum):
-    """How a batch runs. `WHOLE` covers ways 4 and 5 of the module's docstring, and `FREE` leaves it to the chooser."""
+    """How a batch runs. The numbers refer to the list in the module's docstring."""
 
-    BUDGET = auto()
-    SKIPPING = auto()
-    GATHERED = auto()
-    WHOLE = auto()
-    FREE = auto()
+    BUDGET = auto()  # way 1
+    SKIPPING = auto()  # way 2
+    GATHERED = auto()  # way 3
+    WHOLE = auto()  # way 4 if every rank can use some fast kernel, and otherwise way 5
+    FREE = auto()  # neither gathering nor a fast path is possible, so there is no vote and the chooser decides
 
 
 class ShardedPeers(Peers):
     """Makes the ranks of an FSDP2 model agree on how one batch runs, and on whether to repeat it.
 
-    The ``runner`` calls these hooks around its attempts at the batch in ``context``, in the order that `Peers`
-    documents. Their ``retry`` holds the features that this rank has given up for the batch.
+    The methods are listed in the order in which the runner calls them. Their argument ``retry`` holds the features that
+    this rank has given up for the batch.
+
+    Args:
+        sharding: The collectives for voting, and the state that lasts between batches.
+        runner: The loop that runs the attempts at the batch, and calls these hooks.
+        context: The batch, with what is known before it runs.
+        on_begin: A callback that runs once, before the weights are gathered or the first attempt starts, or None.
     """
 
     def __init__(
@@ -116,21 +125,23 @@ class ShardedPeers(Peers):
         self._runner = runner
         self._context = context
         self._model = context.model
-        self._is_count_given = context.tuning.microbatches != "auto"
+        self._has_fixed_microbatches = context.tuning.microbatches != "auto"
         self._stack = ExitStack()
         self._mode = _Mode.FREE
         self._fast = FastChoice()
-        self._unsplit = self._gathering.refusal
+        self._why_not_split = self._gathering.refusal
         self._is_first_choice = True
         self._has_voted_on_choice = False
 
     @contextmanager
     def batch(self, retry: Retry) -> Iterator[None]:
+        """Vote on how the batch runs, and surround all its attempts. Gathered weights are released at the end."""
         with self._stack:
             self._mode = self._decide(retry)
             yield
 
     def imposed_choice(self, retry: Retry) -> BatchChoice | None:
+        """Before each attempt, return the choice that follows from the vote, or None if this rank chooses by itself."""
         self._has_voted_on_choice = False
         if self._mode is _Mode.BUDGET:
             return self._whole_with_fast_path(_UNDER_BUDGET, retry)
@@ -140,17 +151,20 @@ class ShardedPeers(Peers):
             return self._whole_with_fast_path(_SKIPS, retry)
         if self._mode is _Mode.GATHERED:
             return self._runner.chooser.choose(self._context, retry)
-        return self._whole_with_fast_path(self._unsplit, retry)
+        return self._whole_with_fast_path(self._why_not_split, retry)
 
     def agree_on(self, choice: BatchChoice) -> BatchChoice:
+        """Once this rank has chosen, return the choice to run. The batch stays whole if a rank objects to gathering."""
         is_first = self._is_first_choice
         self._is_first_choice = False
         if self._mode is _Mode.BUDGET:  # each rank plans by itself, and none starts unless all can
             self._has_voted_on_choice = True
-            if self._sharding.on_any_rank(False):
+            if self._sharding.on_any_rank(False):  # a rank that could not plan votes True in `abandon_choice`
                 raise BudgetError("another rank could not plan its batch within the budget; its error says why.")
         elif self._mode is _Mode.GATHERED and is_first:
-            if not self._is_count_given and self._any_objects(self._gathering.objection_to(choice, self._model)):
+            if not self._has_fixed_microbatches and self._vote_finds_objection(
+                self._gathering.objection_to(choice, self._model)
+            ):
                 self._stack.close()
                 self._mode = _Mode.WHOLE
                 return self._whole(self._gathering.refusal, self._fast)
@@ -160,14 +174,17 @@ class ShardedPeers(Peers):
         return choice
 
     def abandon_choice(self) -> None:
+        """Under a budget, tell the ranks that wait in `agree_on` that this rank could not plan its batch."""
         if self._mode is _Mode.BUDGET and not self._has_voted_on_choice:
             self._sharding.on_any_rank(True)
 
     def inspect(self, loss: Tensor) -> None:
-        if self._mode is _Mode.WHOLE and not self._gathering.wait:  # the next batch will try to gather
+        """Before the last backward, measure a whole batch's activations, which decide whether gathering will fit."""
+        if self._mode is _Mode.WHOLE and not self._gathering.wait:  # no backoff is left, so the next batch tries
             self._gathering.note_activations(Graph(loss).activation_bytes(), self._context.elements)
 
     def failure_of_any(self, failure: Refusal | None) -> Refusal | None:
+        """After an attempt, vote on repeating it. Return the refusal for the repeat, or None if there is no repeat."""
         may_be_repeated = self._mode is _Mode.BUDGET or self._fast.path is not None
         if not may_be_repeated or not self._sharding.on_any_rank(failure is not None):
             return None
@@ -177,6 +194,7 @@ class ShardedPeers(Peers):
         return (failure or _FAILED_ELSEWHERE).of(Feature.PLAN if self._mode is _Mode.BUDGET else Feature.TOKENS)
 
     def finish(self, correction: Gradients | None) -> None:
+        """After the last attempt, reduce-scatter the gradient of the gathered weights, if they were gathered."""
         if self._mode is _Mode.GATHERED:
             reduce_gathered(self._model.module)
 
@@ -195,23 +213,24 @@ class ShardedPeers(Peers):
         if has_budget:
             return _Mode.BUDGET
         if self._fast.path is not None:
-            self._runner.keep_freed_memory()
+            self._runner.keep_freed_memory()  # the runner does not call this for an imposed choice
             return _Mode.SKIPPING
 
         may_gather = self._may_gather()
-        if may_gather and self._gathers():
+        if may_gather and self._try_to_gather():
             return _Mode.GATHERED
-        self._unsplit = self._model.batch_norm() or (self._gathering.refusal if may_gather else _UNGATHERED)
+        self._why_not_split = self._model.batch_norm() or (self._gathering.refusal if may_gather else _UNGATHERED)
         if may_have_fast_path:
             self._vote_on_kernels(retry)
         return _Mode.WHOLE if may_gather or may_have_fast_path else _Mode.FREE
 
-    def _gathers(self) -> bool:
-        """Gather the weights if the ranks agree to, and return whether they did."""
+    def _try_to_gather(self) -> bool:
+        """Gather the weights and return True, unless a vote is against it. Fixed ``microbatches=`` need no vote."""
         self._runner.keep_freed_memory()
-        self.begin()  # the earlier gradients belong to the shards, which gathering hides
+        # Run ``on_begin`` first. It may move earlier gradients into the shards' ``.grad``, which gathering hides.
+        self.begin()
         self._gathering.note_batch(self._context.elements)
-        if not self._is_count_given and not self._agree_to_gather():
+        if not self._has_fixed_microbatches and not self._agree_to_gather():
             return False
         self._stack.enter_context(self._model.gathered())
         return True
@@ -221,13 +240,19 @@ class ShardedPeers(Peers):
         count = self._context.tuning.microbatches
         may_split = self._model.device.type == "cpu" and not self._model.batch_norm()
         is_wanted = may_split if count == "auto" else count > 1
+        # ``released`` is set if the run was resumed from an earlier release, whose way of splitting it must keep.
         return is_wanted and self._runner.released is None and can_gather(self._model.module)
 
     def _agree_to_gather(self) -> bool:
-        """Whether the ranks have waited long enough, and none expects gathering to take too much memory."""
-        return self._gathering.take_turn() and not self._any_objects(self._gathering.objection_before(self._model))
+        """Vote on gathering, and return True if no rank expects it to take too much memory.
 
-    def _any_objects(self, objection: Refusal | None) -> bool:
+        After repeated objections the ranks back off: for a growing number of batches this returns False without a vote.
+        """
+        return self._gathering.take_turn() and not self._vote_finds_objection(
+            self._gathering.objection_before(self._model)
+        )
+
+    def _vote_finds_objection(self, objection: Refusal | None) -> bool:
         """Vote on gathering, and return whether any rank objects."""
         if not self._sharding.on_any_rank(objection is not None):
             return False
@@ -265,8 +290,8 @@ class ShardedPeers(Peers):
         fast_paths = self._runner.chooser.fast_paths
         fast = self._fast
         if not self._objects_to_fast_path():
-            unskipped = fast.unskipped or fast_paths.against_skipping(self._context) or self._unsplit
-            whole = Split.whole(self._context.batch, self._unsplit)
+            unskipped = fast.unskipped or fast_paths.against_skipping(self._context) or self._why_not_split
+            whole = Split.whole(self._context.batch, self._why_not_split)
             fast = fast_paths.without_skipping(self._context, whole, retry, unskipped)._replace(
                 unskipped=fast.unskipped
             )
@@ -289,7 +314,10 @@ class ShardedPeers(Peers):
         return model.needs_own_backward() is not None
 
     def _whole_with_fast_path(self, refusal: Refusal, retry: Retry) -> BatchChoice:
-        """Return the whole batch and what is left of its fast path. A planner must take both as they are."""
+        """Return a choice that keeps the batch whole, with the parts of the fast path that have not been given up.
+
+        A budget's planner must neither split this batch nor change its fast path.
+        """
         fast = self._fast.path
         given_up = retry.refusals.get(Feature.TOKENS)
         choice = self._whole(refusal, self._fast._replace(unskipped=given_up or self._fast.unskipped))

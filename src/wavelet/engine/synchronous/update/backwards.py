@@ -40,10 +40,18 @@ class BackwardCalls:
         self._follows_optimizer = False
 
     def backward(self, batch: Any, scale: float | Tensor, num_overlapping: int, *, sync: bool) -> Step:
-        """Add one batch's gradient to ``.grad``. ``num_overlapping`` batches of its update may overlap."""
+        """Add one batch's gradient to ``.grad``.
+
+        Args:
+            scale: The factor by which the gradient is multiplied.
+            num_overlapping: The number of batches of this update that could overlap each other if they stayed whole.
+                This call runs only one batch. The number serves to choose between whole batches and microbatches.
+            sync: Whether the ranks reduce the gradient in this backward. False acts like DDP's ``no_sync``.
+        """
         with self._core.call(), self._core.copying(batch), ExitStack() as stack:
             self._core.note_backward()
             has_gradients = self._has_gradients()
+            # The user's loop may step after any batch, so each batch is treated as the last of its update.
             context = self._core.context(
                 batch, is_last=True, accumulates=has_gradients, sends=sync, overlap=num_overlapping
             )
@@ -51,12 +59,12 @@ class BackwardCalls:
             if not sync:
                 for wrapper in self._model.wrappers:
                     stack.enter_context(wrapper.no_sync())
-            reduces = sync and self._core.exchange.alike
+            reduces = sync and self._core.exchange.alike  # a strategy communicates at the optimizer step instead
             peers = self._core.peers(context, partial(self._begin_backward, reduces=reduces), sends=reduces)
             shares = self._core.runner.run(context, request, peers)
             if self._ranks is not None and reduces:
-                self._core.updater.divide(self._ranks.finish())
-            step = self._core.finished(shares, None, self._core.runner.schedule)
+                self._core.updater.divide(self._ranks.finish())  # wait for the ranks' sum, and turn it into their mean
+            step = self._core.finished(shares, None, self._core.runner.schedule)  # no update, so no gradient norm
         self._lost_gradients.note_backward(self._model.parameters, had_gradients=has_gradients)
         return step
 
@@ -67,6 +75,7 @@ class BackwardCalls:
             is_last = index == len(batches) - 1
             return self.backward(batches[index], scales[index], num_overlapping, sync=sync and is_last)
 
+        # If the last batch sends the gradient to the other ranks, it is left out of the batches that may overlap.
         last_sends = self._ranks is not None and sync and self._core.exchange.alike
         together = partial(self._backward_together, batches, scales)
         return self._many.run(batches, len(batches) - last_sends, together, alone)
@@ -89,7 +98,10 @@ class BackwardCalls:
 
     @cached_property
     def _lost_gradients(self) -> LostGradients:
-        """The detector of lost gradients. It listens from the first backward until the engine is closed or freed."""
+        """The detector that warns if the user's loop clears gradients before the optimizer has stepped with them.
+
+        It listens to optimizer steps from the first backward until the engine is closed or freed.
+        """
         lost = LostGradients()
         add_step_listener(lost.note_step)
         self._core.hooks.callback(weakref.finalize(self, remove_step_listener, lost.note_step))
@@ -98,8 +110,8 @@ class BackwardCalls:
     def _begin_backward(self, *, reduces: bool) -> None:
         if self._ranks is None:
             return
-        self._ranks.weigh(Share())
-        self._ranks.unscale_by(1.0)
+        self._ranks.weigh(Share())  # all ranks get the same weight in the mean
+        self._ranks.unscale_by(1.0)  # any loss scale stays in the gradient, for the user's loop to remove
         if reduces:
             self._begin_update(1)
         elif not self._core.exchange.alike:
@@ -126,6 +138,7 @@ class BackwardCalls:
                 f"exchange={self._core.options.exchange} acts at each optimizer step: give the engine the optimizer."
             )
 
+        # Both hooks ignore the optimizer steps that the engine makes inside its own calls.
         def before(*_: Any) -> None:
             if not self._core.calls.is_entered:
                 with self._core.call():

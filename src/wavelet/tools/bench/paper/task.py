@@ -1,4 +1,4 @@
-"""Runs one of the paper's experiments on one model, with a process for each rank."""
+"""Runs one experiment of the Wavelet paper (Wang et al., MLSys 2021) on one model, with a process for each rank."""
 
 from __future__ import annotations
 
@@ -46,7 +46,10 @@ class PaperTask:
 
 
 def run_task(task: PaperTask) -> dict[str, Any]:
-    """Run a task, and return its fields with the measured ``rows``, or with ``missing`` if a library is missing.
+    """Run a task, and return a dict of the task's fields and rank 0's results.
+
+    The results are ``rows`` (the measurements), ``allocator`` and ``gpu``. If a library is not installed, the only
+    result is ``missing``, the text of the ImportError.
 
     Raises:
         RunFailed: A rank has failed.
@@ -59,7 +62,7 @@ def run_task(task: PaperTask) -> dict[str, Any]:
 
 
 def _run_rank(rank: int, rendezvous: str, task: PaperTask) -> dict[str, Any]:
-    with suppress(PoolUnavailable):  # all systems then share the system's allocator, and no memory is counted
+    with suppress(PoolUnavailable):  # without the pool, the default allocator is used and no memory is counted
         install_pool()
     device, backend = (f"cuda:{rank}", "cpu:gloo,cuda:nccl") if task.device == "cuda" else ("cpu", "gloo")
     set_up_process(device, task.threads)
@@ -74,11 +77,11 @@ def measure_task(task: PaperTask, device: torch.device) -> dict[str, Any]:
     """Run this rank's part of a task."""
     if task.experiment == DATA_PARALLEL:
         from wavelet.tools.bench.paper.data_parallel import compare
-    else:  # only this needs a torch that has torch.distributed
+    else:  # imported only here, since this import fails on a torch that was built without distributed support
         from wavelet.tools.bench.paper.model_parallel import compare
     try:
         rows = compare(MODELS[task.model], Size(task.samples, task.width), device, task.rounds)
     except ImportError as error:
         return {"missing": str(error)}
-    where = torch.cuda.get_device_name(device) if device.type == "cuda" else None
-    return {"rows": rows, "allocator": allocator_in_use(), "gpu": where}
+    gpu_name = torch.cuda.get_device_name(device) if device.type == "cuda" else None
+    return {"rows": rows, "allocator": allocator_in_use(), "gpu": gpu_name}
