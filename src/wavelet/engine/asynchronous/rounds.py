@@ -59,7 +59,10 @@ class Rounds:
         return self._position > 0
 
     def trains(self, trainable: list[bool]) -> None:
-        """Note which weights the next part, or the update of a flush, has gradients for."""
+        """Note which weights the next part, or the update of a flush, has gradients for.
+
+        ``trainable`` holds each parameter's ``requires_grad``.
+        """
         if self._position == 0 or not self._rule.whole_rounds or not self._trained:
             self._trained = trainable
         elif any(map(operator.gt, trainable, self._trained)):

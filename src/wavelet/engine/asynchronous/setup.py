@@ -179,6 +179,7 @@ class ReplicaSync(ExchangeRuntime):
         return self._device.running(wave)
 
     def wait_until(self, number: int, ready: Callable[[], bool]) -> None:
+        """Block a wave's thread until ``ready()``, or raise if a failure means that batch ``number`` cannot finish."""
         self._waves.turns.wait_in_wave(lambda: number, ready)
 
     def notify_waiters(self) -> None:
@@ -188,6 +189,7 @@ class ReplicaSync(ExchangeRuntime):
         return self._embeddings
 
     def add_gradient_listener(self, wave: int, listener: Callable[[int], None]) -> None:
+        """Call ``listener`` with a parameter's index whenever a backward of ``wave`` has accumulated its gradient."""
         if self._has_runners:
             self._waves[wave].listen(listener)
         else:

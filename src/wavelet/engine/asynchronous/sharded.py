@@ -43,6 +43,7 @@ class ShardedReplica(Replica):
         send_both_ways(model, self._group, timeout)
 
     def set_modes(self, *, training: list[bool], trainable: list[bool]) -> None:
+        """Set each module's mode from ``training``, and each parameter's ``requires_grad`` from ``trainable``."""
         super().set_modes(training=training, trainable=trainable)
         for parameter, requires_grad in zip(self._dtensors, trainable, strict=True):
             parameter.requires_grad_(requires_grad)

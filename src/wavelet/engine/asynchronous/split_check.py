@@ -107,6 +107,8 @@ def check_counters(
 
     The arguments are those of `check_parts` and `find_counts`. The result is None if the forward fails with so few
     samples.
+
+    ``begun`` holds the counters' values from before any forward initialized them.
     """
     if is_sharded(model):  # a sharded model cannot be copied
         return None

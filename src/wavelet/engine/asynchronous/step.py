@@ -41,6 +41,7 @@ class StepInFlight(Step):
         parts: The pieces into which the batch was divided among the waves; one for a whole batch.
         turns: Lets `wait` block until a wave is done, and knows which batches a failure has ended.
         hook_lock: The lock that an update with hooks needs. A loss that waits for this step releases it meanwhile.
+        single: The names of the outputs that do not have an entry for each sample.
 
     Attributes:
         number: The batch's number, from 0.

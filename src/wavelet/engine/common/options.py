@@ -118,6 +118,10 @@ class Tuning:
         With ``is_plain``, the defaults keep results bitwise equal to the plain loop's. ``bounded`` says that there is a
         memory budget. ``wants_fast_path`` turns the fast path on by default even if batches are never split.
 
+        The other arguments are those of `wavelet.Wavelet`, as the user gave them. Among these, ``divide`` says whether
+        batches may be split, ``fused`` whether the optimizer's fused kernel is used, and ``all_threads`` whether a
+        forward or backward that runs alone takes all threads.
+
         Raises:
             ValueError: An argument is invalid; the message names the first.
         """
@@ -172,7 +176,12 @@ class Tuning:
 def number_of_microbatches(
     microbatches: int | Literal["auto"] | None, *, divide: bool, is_plain: bool, bounded: bool
 ) -> int | Literal["auto"]:
-    """Return how many microbatches an engine's arguments ask for."""
+    """Return how many microbatches an engine's arguments ask for.
+
+    ``microbatches`` is None if the user has not given it. ``divide`` says whether batches may be split at all,
+    ``is_plain`` whether the defaults must keep the plain loop's exact results, and ``bounded`` whether there is a
+    memory budget.
+    """
     if not divide:
         return 1
     if microbatches is not None:

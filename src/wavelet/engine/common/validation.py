@@ -38,6 +38,10 @@ def check(
 ) -> UpdateSettings:
     """Validate the numeric and boolean arguments, and return the settings of the update rule.
 
+    The arguments are those of `wavelet.Wavelet`. Among them, ``accumulate`` is the number of batches per update, and
+    ``divide`` says whether batches may be split. Under ``update="neighbour"``, ``resync`` is the number of updates
+    after which a wave averages its weights with the previous wave's, or ``"auto"``, or None for never.
+
     Raises:
         ValueError: An argument is invalid; the message names the first.
     """
@@ -105,6 +109,9 @@ def check_objects(
     replicate: object,
 ) -> None:
     """Refuse objects of the wrong kind, and schedulers that the engine cannot step.
+
+    The arguments are those of `wavelet.Wavelet`. Among them, ``after_update`` is an optional callback that gets the
+    model after each update, and ``replicate`` is an optional function that builds a fresh model for a replica.
 
     Raises:
         ValueError: An object is invalid; the message names it.

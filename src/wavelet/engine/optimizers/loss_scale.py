@@ -54,7 +54,10 @@ class LossScale:
         return float(numpy.float32(1 / self._scales[wave]))
 
     def updated(self, waves: Sequence[int], *, finite: bool) -> None:
-        """Grow or shrink the newest scale after an update that ``waves`` see next, as ``GradScaler.update`` does."""
+        """Grow or shrink the newest scale after an update that ``waves`` see next, as ``GradScaler.update`` does.
+
+        ``finite`` says whether the update's gradient was free of infinities and NaNs.
+        """
         state = self._state
         if not finite:
             state["scale"] = float(numpy.float32(state["scale"] * state["backoff_factor"]))

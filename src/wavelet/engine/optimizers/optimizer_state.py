@@ -54,7 +54,10 @@ def load_optimizer_state(whole: Optimizer, saved: dict[str, Any]) -> None:
 
 
 def spread_as(parameter: Any, entries: Any) -> Any:
-    """Return an optimizer's state for a parameter, sharded like the parameter if that is sharded."""
+    """Return an optimizer's state for a parameter, sharded like the parameter if that is sharded.
+
+    ``entries`` is that state, usually a dict such as Adam's moments by name. Anything but a dict is returned as is.
+    """
     if local(parameter) is parameter or not isinstance(entries, dict):
         return entries
     return {name: spread(value, parameter) if isinstance(value, Tensor) else value for name, value in entries.items()}

@@ -192,7 +192,11 @@ class EngineCore:
         return self._may_need_corrections and (self.ranks is not None or self.model.has_plain_ddp())
 
     def peers(self, context: BatchContext, on_begin: Callable[[], None] | None, *, sends: bool) -> Peers:
-        """Return the other ranks, as the attempts at a batch see them."""
+        """Return the other ranks, as the attempts at a batch see them.
+
+        ``on_begin``, unless it is None, is called once before the first attempt, when the batch is certain to run.
+        ``sends`` says whether the exchange sends the gradient, starting in this batch's last backward.
+        """
         if self.sharding is not None:
             return self.sharding.peers(self.runner, context, on_begin)
         if self.ranks is not None:

@@ -89,6 +89,7 @@ class SynchronousRuntime(Runtime):
         return self._steps.step(batch)
 
     def backward(self, batch: Any, scale: float | Tensor, *, sync: bool) -> Step:
+        """Add the batch's gradient times ``scale`` to ``.grad``. With ``sync``, then average it over the ranks."""
         self._warn_of_unused_streams()
         return self._backwards.backward(batch, scale, 1, sync=sync)
 
@@ -96,6 +97,7 @@ class SynchronousRuntime(Runtime):
         return self._steps.step_many(batches)
 
     def backward_many(self, batches: Sequence[Any], scales: Sequence[float | Tensor], *, sync: bool) -> list[Step]:
+        """Like `backward`, with one factor per batch in ``scales``. ``sync`` applies only after the last batch."""
         return self._backwards.backward_many(batches, scales, sync=sync)
 
     def gains_from_many(self, batch: Any) -> bool:

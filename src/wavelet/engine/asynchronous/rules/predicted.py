@@ -73,6 +73,7 @@ class WholeRounds(UpdateRule):
         super().turn(wave, hyper_parameters, share, updates=updates)
 
     def fold(self, wave: int, indexes: Sequence[int]) -> Gradients:
+        """Take the round's unscaled gradient sums, including those of ``wave``, for the parameters at ``indexes``."""
         gradients = super().fold(wave, indexes)
         super().unscale_(gradients, wave)
         sums = [self._total[index] for index in indexes]

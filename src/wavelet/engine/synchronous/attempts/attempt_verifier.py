@@ -67,7 +67,10 @@ class AttemptVerifier:
         return result
 
     def after_real_forward(self, graph: Graph, *, is_last: bool) -> None:
-        """Verify what an audit cannot show: that no side effect is new, and no expert gets None in place of zeros."""
+        """Verify what an audit cannot show: that no side effect is new, and no expert gets None in place of zeros.
+
+        ``graph`` is the autograd graph of the forward's loss, and ``is_last`` says that no microbatch follows.
+        """
         self._verification.require_known_side_effects()
         self._leaf_ids.update(map(id, graph.leaves.values()))
         is_cut = any(any(cut) for microbatch in self._choice.split.microbatches for cut in microbatch.cuts)

@@ -138,7 +138,11 @@ class EarlierGradients:
         return partial
 
     def scale_own(self, factor: float, multiplier: Tensor | None, partial: dict[int, Tensor | None]) -> None:
-        """Weigh what the loss function has left in ``.grad`` by a backward of its own, and add ``partial`` again."""
+        """Weigh what the loss function has left in ``.grad`` by a backward of its own, and add ``partial`` again.
+
+        That gradient is multiplied by ``factor`` and, unless it is None, by the tensor ``multiplier``. ``partial``
+        holds the gradients that `take_partial` removed before the forward, and may be empty.
+        """
         if not self._aside:
             return
         if multiplier is not None:

@@ -107,7 +107,10 @@ class Baseline:
         self.reference = self._run(traces=traces, reads_terms=reads_terms)
 
     def difference(self, candidate: Attempt, found: BatchOutcome) -> Difference:
-        """Return how the outcome of an attempt differs from the plain loop's. Raises `Inconclusive`."""
+        """Return how the outcome of an attempt differs from the plain loop's. Raises `Inconclusive`.
+
+        ``candidate`` is the audited attempt, and ``found`` is the outcome of running that attempt.
+        """
         errors = self._errors_of(found)
         features = candidate.choice.features
         faults = {name: error for feature in features for name, error in feature.wrong_results().items()}

@@ -92,7 +92,10 @@ def kept_attributes(changes: Iterable[Change], spill: Spill | None) -> dict[str,
 def differences(
     model: nn.Module, found: BatchOutcome, wanted: BatchOutcome, paddings: Sequence[Tensor]
 ) -> dict[str, float]:
-    """Return the error of each result. Outputs count only at real tokens, given the ``paddings`` of the batch."""
+    """Return the error of each result. Outputs count only at real tokens, given the ``paddings`` of the batch.
+
+    ``found`` is the outcome that is being audited, and ``wanted`` is the reference that it should match.
+    """
     errors = {
         GRADIENT: _gradient_error(model, found, wanted),
         LOSS: abs(found.loss - wanted.loss) / max(abs(wanted.loss), _SMALL),

@@ -87,6 +87,9 @@ def run_plainly(
 ) -> Reference:
     """Run a batch as the plain loop does, in little memory. With ``traces``, find all modules that the loss uses.
 
+    ``rounding`` is a mode that perturbs the last bits of every product, to measure how far rounding alone moves the
+    results. With None, nothing is perturbed.
+
     Raises:
         Refused: The run does something that could not be undone.
         OSError: The disk or the host's memory is full.
@@ -160,7 +163,11 @@ class NotFinite(Refused):
 def candidate_for(
     workspace: Workspace, choice: BatchChoice, request: GradientRequest, *, is_trial: bool, stand_ins: StandIns
 ) -> Attempt:
-    """Return an attempt with the features of ``choice`` that affects neither other ranks nor the earlier gradients."""
+    """Return an attempt with the features of ``choice`` that affects neither other ranks nor the earlier gradients.
+
+    With ``is_trial``, each optimization is used however little it saves, as is needed when a few samples stand for a
+    batch. ``stand_ins`` selects the values at skipped tokens.
+    """
     compared = choice.for_rerun(Rerun(stand_ins=stand_ins, is_trial=is_trial))
     return Attempt(workspace, compared, request, LocalPeers(), is_repeated=True)
 
@@ -210,7 +217,11 @@ def outcome_of(attempt: Attempt, reference: Reference, modules: ModuleChanges, l
 def traceless(
     workspace: Workspace, device: Device, others: Iterable[nn.Module], *, watches: bool = True
 ) -> Iterator[tuple[Sandbox, ModuleChanges, LossState]]:
-    """Surround a run of an audit, which is a `rehearsal` in a sandbox and without the other ranks."""
+    """Surround a run of an audit, which is a `rehearsal` in a sandbox and without the other ranks.
+
+    Afterwards the model's modules are restored, and so are the ``others`` that the loss is known to call, such as a
+    teacher. With ``watches``, any further module that the run calls is found and restored too.
+    """
     model = workspace.model
     is_gathering = bool(model.sharded_modules())
     may_widen = precision_of_checks(workspace.options).may_widen

@@ -123,6 +123,9 @@ class Fitting:
     def measure(self, batch: Any, recomputed: int, *, exactly: bool = False) -> float:
         """Measure a microbatch, unless a similar one is known or its activations alone are too large.
 
+        ``recomputed`` is the number of ``blocks`` that are recomputed. With ``exactly``, an earlier measurement counts
+        only if it has the same shapes, and not merely similar shapes.
+
         Returns:
             The upper bound on the microbatch's bytes after the measurement.
         """

@@ -31,6 +31,7 @@ class PlanRecord:
 
     Args:
         room: Knows how many bytes the budget leaves for activations, and is told how many each batch may hold.
+        accumulate: The number of batches per update.
         given_plan: The plan that the user has passed in place of a budget, or None.
 
     Attributes:
@@ -59,7 +60,10 @@ class PlanRecord:
         self._baseline = max(0, resident_bytes() - resting.parameters - resting.buffers) + _ALLOWANCE
 
     def profile_of(self, split: Split, fitting: Fitting, recomputed: int, memory: BatchMemory) -> Profile:
-        """Return the profile of the largest of these microbatches."""
+        """Return the profile of the largest of these microbatches.
+
+        ``fitting`` holds the measurements of the microbatches, and ``recomputed`` is the number of recomputed blocks.
+        """
         return profile_of(
             split,
             fitting,
@@ -74,7 +78,10 @@ class PlanRecord:
     def note(
         self, profile: Profile, interlock: Interlock, memory: BatchMemory, most_held: int, count: int, *, is_timed: bool
     ) -> None:
-        """Record that a batch of ``count`` microbatches may hold ``most_held`` bytes, and update `plan` if need be."""
+        """Record that a batch of ``count`` microbatches may hold ``most_held`` bytes, and update `plan` if need be.
+
+        ``is_timed`` says whether the times in ``profile`` can predict a speed. Otherwise the plan's speed is 0.
+        """
         self._room.note_batch(most_held, count)
         one_wave = one_wave_bytes(profile)
         beside_activations = one_wave - profile.peak

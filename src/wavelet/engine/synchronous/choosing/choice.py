@@ -139,7 +139,10 @@ class BatchChoice(NamedTuple):
         return self._replace(split=split, features=tuple(filter(None, features)))
 
     def for_rerun(self, rerun: Rerun) -> BatchChoice:
-        """Return this choice with fresh copies of its features, for another run of the batch."""
+        """Return this choice with fresh copies of its features, for another run of the batch.
+
+        ``rerun`` says how that run differs from the real run, for example in whether dropout stays on.
+        """
         return self._replace(features=tuple(feature.for_rerun(rerun) for feature in self.features))
 
     def forget_checks(self) -> None:
@@ -150,7 +153,9 @@ class BatchChoice(NamedTuple):
     def conclude(self, obstacle: Refusal | None, *, awaits_audit: bool) -> Schedule:
         """Tell the verdicts that the batch was committed, and return the schedule in which it really ran.
 
-        ``obstacle`` is the reason why it ran in one wave although more were planned, or None.
+        ``obstacle`` is the reason why it ran in one wave although more were planned, or None. ``awaits_audit`` says
+        that some features were off because they have not been audited yet. The features then do not learn from this
+        batch at which sizes they are useful.
         """
         if self.is_shortcut:
             return self.schedule

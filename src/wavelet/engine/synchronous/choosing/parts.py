@@ -67,7 +67,11 @@ class Parts:
     is_bounded: bool
 
     def refusals(self, *, has_16_bits: bool, skips_floats: bool = False) -> dict[Feature, Refusal | None]:
-        """Map each part that suits the model to a refusal that holds whatever a batch's values are, or to None."""
+        """Map each part that suits the model to a refusal that holds whatever a batch's values are, or to None.
+
+        ``has_16_bits`` says that the forward computes in 16 bits, which some kernels need. ``skips_floats`` says that
+        padding is skipped in input sequences of floats, which rules out the kernels that change the memory layout.
+        """
         is_sharded = bool(self.model.sharded_modules())
         refusals: dict[Feature, Refusal | None] = {}
         for kernel in KERNELS:

@@ -37,7 +37,10 @@ class EvaluationChooser(Chooser):
     """Gives a batch the fast path, or else leaves it to the plain loop."""
 
     def choose(self, context: BatchContext, retry: Retry, limit: CheckLimit | None = None) -> BatchChoice:
-        """Choose for the batch in ``context``, without the features that its earlier attempts have put in ``retry``."""
+        """Choose for the batch in ``context``, without the features that its earlier attempts have put in ``retry``.
+
+        ``limit`` is ignored. In the base class it bounds the memory of the gradient check.
+        """
         for parameter in self._model.parameters:
             if isinstance(parameter, Withheld):  # an asynchronous engine trains it, and skipping needs a plain tensor
                 delegate(parameter.drain_engine)

@@ -32,7 +32,10 @@ class PartialStep:
         self._num_threads = torch.get_num_threads()
 
     def add(self, optimizer: Optimizer, settings: dict[str, object], weights: Sequence[nn.Parameter]) -> None:
-        """Include some weights of one parameter group, with their current gradients."""
+        """Include some weights of one parameter group, with their current gradients.
+
+        ``settings`` holds that group's hyperparameters, such as ``lr``.
+        """
         states: dict[Tensor, dict[str, Tensor]] = defaultdict(dict)
         aliases = [weight.data for weight in weights]
         for weight, alias in zip(weights, aliases, strict=True):

@@ -69,6 +69,11 @@ class OverlappingUpdater(Updater):
             self._has_left_update = False
 
     def update(self, size: float, *, fused: bool, closure: Callable[[], Any] | None = None) -> Tensor | None:
+        """Update the weights from the reduce-scattered gradient, and return the gradient norm if it was computed.
+
+        ``fused`` says whether the optimizer's fused kernel is used where possible. ``size`` is ignored, since the
+        exchange supplies the divisor, and so is ``closure``.
+        """
         scattered, divisor = self._ranks.reduce_scatter(self._exchange)
         if divisor not in (0, 1):
             divide_(scattered.known, divisor)

@@ -163,7 +163,10 @@ class ModuleCall:
         return replace(untrimmed, arguments=arguments, tensors=given, size=len(rows), lengths=self.lengths[rows])
 
     def with_fields(self, fields: Mapping[str, Tensor]) -> ModuleCall:
-        """Return the call with other values for the tensors that have rows, which may have other widths."""
+        """Return the call with other values for the tensors that have rows, which may have other widths.
+
+        ``fields`` holds the new values, under the same paths as in ``tensors``.
+        """
         given = {
             name: field.detach().requires_grad_(self.tensors[name].requires_grad) for name, field in fields.items()
         }

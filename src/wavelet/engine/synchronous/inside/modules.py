@@ -125,6 +125,7 @@ class InsideModules(AttemptFeature):
 
     @contextmanager
     def forward(self, batch: Any, features: Sequence[AttemptFeature]) -> Iterator[None]:
+        """Intercept the modules that may be split during one call of the loss, given all the attempt's ``features``."""
         fast = fast_path_among(features)
         self._fast = fast if fast is not None and fast.skips else None
         with ExitStack() as stack:
@@ -153,6 +154,7 @@ class InsideModules(AttemptFeature):
         return self.failure
 
     def for_rerun(self, rerun: Rerun) -> InsideModules:
+        """Return this feature for another run of the batch. ``rerun`` says how that run differs from the real run."""
         return replace(self, history=deepcopy(self.history) if rerun.is_made_up else self.history)
 
     def unchecked_parts(self) -> list[Feature]:
@@ -163,6 +165,7 @@ class InsideModules(AttemptFeature):
         return isinstance(error, Refused) or is_own_fault(error)
 
     def conclude(self, schedule: Schedule, elements: int) -> Schedule:
+        """Add the modules' microbatches to ``schedule``. The batch's number of tensor ``elements`` is not needed."""
         schedule = replace(schedule, trimmed=schedule.trimmed or self.is_trimmed, kept=fmean(self.kept_shares or [1.0]))
         if not self.ran:
             return schedule

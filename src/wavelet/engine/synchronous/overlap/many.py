@@ -74,6 +74,9 @@ class ManyBatches:
     def overlap(
         self, contexts: Sequence[BatchContext], requests: Sequence[GradientRequest], begin: Callable[[], None] | None
     ) -> list[tuple[Shares, Schedule]]:
-        """Run the longest prefix of the batches that can overlap. ``begin`` is called before each batch."""
+        """Run the longest prefix of the batches that can overlap. ``begin`` is called before each batch.
+
+        ``contexts`` holds the batches in order, and ``requests`` says how each batch's gradient is to be scaled.
+        """
         peers = (self._core.peers(context, begin, sends=False) for context in contexts)
         return self._overlapper.run(list(map(WaitingBatch, contexts, requests, peers)))

@@ -71,7 +71,11 @@ class Correction:
 
 
 class DdpPeers(Peers):
-    """The ranks of the model's one DDP module. After each backward that synchronizes, they vote on a correction."""
+    """The ranks of the model's one DDP module. After each backward that synchronizes, they vote on a correction.
+
+    Args:
+        on_begin: A callback that runs once before the first attempt, when the batch is certain to run, or None.
+    """
 
     can_correct = True
 
@@ -124,7 +128,10 @@ class DdpPeers(Peers):
 
 
 def add_gradients(parameters: Sequence[nn.Parameter], more: Gradients) -> None:
-    """Add to each parameter's ``.grad``."""
+    """Add to each parameter's ``.grad``.
+
+    ``more`` holds the gradient to add for each parameter, or None where there is nothing to add.
+    """
     total = take_gradients(parameters)
     with torch.no_grad():
         add_(total, more)

@@ -84,7 +84,10 @@ class Peers:
         return nullcontext()
 
     def announce(self, alarms: Alarms, *, has_failed: bool) -> None:
-        """On a GPU, add the ranks' vote on failure to ``alarms``, so that one wait for the GPU reads both."""
+        """On a GPU, add the ranks' vote on failure to ``alarms``, so that one wait for the GPU reads both.
+
+        ``has_failed`` says whether this rank already knows that its attempt has failed.
+        """
 
     def failure_of_any(self, failure: Refusal | None) -> Refusal | None:
         """Given this rank's failure, return the refusal with which all ranks repeat the batch, if they must."""

@@ -34,6 +34,7 @@ class RankSync(ExchangeRuntime):
     Every update belongs to the last wave, as it does in saved states.
 
     Args:
+        accumulate: The number of batches per update.
         bounded: Whether there is a memory budget, under which nothing is sent before the backward has succeeded.
         corrects: Whether a rank may send a correction for a gradient that it has sent and then found wrong.
 
@@ -99,7 +100,11 @@ class RankSync(ExchangeRuntime):
             self._listener = None
 
     def peers(self, batch: Any, on_begin: Callable[[], None] | None, *, sends: bool) -> ExchangePeers:
-        """Return the hooks through which the attempts at one batch communicate."""
+        """Return the hooks through which the attempts at one batch communicate.
+
+        ``on_begin``, unless it is None, is called once before the first attempt, when the batch is certain to run.
+        ``sends`` says whether the gradient is sent to the other ranks, starting in this batch's last backward.
+        """
         return ExchangePeers(self, batch, on_begin, sends=sends)
 
     @property
@@ -148,6 +153,8 @@ class RankSync(ExchangeRuntime):
 
     def begin(self, count: int, trained: Sequence[bool]) -> Count:
         """Announce an update to which this rank gives ``count`` batches.
+
+        ``trained`` says for each parameter whether it may get a gradient.
 
         Raises:
             ValueError: The model's parameters are no longer those that the ranks have agreed on.
@@ -282,6 +289,7 @@ class RankSync(ExchangeRuntime):
         return None if self._bounded else self._share
 
     def take_gradients(self, wave: int, indexes: Sequence[int]) -> Gradients:
+        """Hand over the gradients of the parameters at ``indexes``, which the last backward has completed."""
         assert self._complete is not None
         parameters = [self._parameters[index] for index in indexes]
         self._complete(parameters)
@@ -309,6 +317,10 @@ class RankSync(ExchangeRuntime):
         self._turns.changed()
 
     def add_gradient_listener(self, wave: int, listener: Callable[[int], None]) -> None:
+        """Register ``listener`` to get a parameter's index when the last backward has accumulated its gradient.
+
+        The listener is ignored unless ``wave`` is the last wave and the self-test allows sending during a backward.
+        """
         if wave == self._wave and not self_tests.obstacle(self_tests.SENDING_EARLY):
             self._listener = listener
 

@@ -148,7 +148,10 @@ class BatchWeight:
         self.value: float | None = self._samples
 
     def gradient_request(self, on_spoiled: Callable[[BaseException], None]) -> GradientRequest:
-        """Return the request that scales the batch's gradient by its weight and by the loss scale."""
+        """Return the request that scales the batch's gradient by its weight and by the loss scale.
+
+        ``on_spoiled`` is called with any error that leaves a part of this batch's gradient in ``.grad`` for good.
+        """
         return GradientRequest(
             self._factor,
             estimate=self._scale * self._accumulated.relative(self._samples),

@@ -48,7 +48,8 @@ class Updater:
         """Update the weights from the sum in ``.grad``, and return the gradient norm if it was computed.
 
         ``size`` is the total weight of the summed batches. ``closure`` recomputes the gradient, for an optimizer that
-        asks for it.
+        asks for it. ``fused`` says whether the optimizer's fused kernel is used where possible. It also lets the step
+        visit only the used rows of eligible embedding tables.
         """
         ranks = self._ranks
         scale = self.scale
