@@ -170,7 +170,10 @@ class Ledger:
             self.products = before
 
     def start_shadows(self, ignored: IgnoredPositions) -> Shadows:
-        """Return the mode that must surround an evaluation's forward."""
+        """Return the mode that must surround an evaluation's forward.
+
+        ``ignored`` finds the positions that the batch's labels mark as ignored.
+        """
         self.shadows = Shadows(ignored, self.note_read)
         return self.shadows
 

@@ -50,7 +50,11 @@ class Watcher:
         """The forward is done."""
 
     def accept_help(self, help_until: Callable[[Callable[[], bool]], None]) -> None:
-        """Take the function with which a waiting thread does some of the backward's work, until a condition holds."""
+        """Take the function with which a waiting thread does some of the backward's work, until a condition holds.
+
+        The waiting thread calls ``help_until(condition)``, which computes weight gradients until ``condition()`` is
+        true or the backward has ended.
+        """
 
     def left(self, position: int) -> None:
         """The backward has left the last ``position`` blocks; some positions may never be reported."""

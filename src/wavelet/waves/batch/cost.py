@@ -146,7 +146,10 @@ class Cost(NamedTuple):
         return elements * self.per_element >= _SATURATING_BESIDE_ANOTHER * threads * self.operators
 
     def pays_to_skip(self, elements: float, computed: float, threads: int, *, evaluates: bool = False) -> bool:
-        """Whether computing only the share ``computed`` of a whole batch saves more than skipping's host time."""
+        """Whether computing only the share ``computed`` of a whole batch saves more than skipping's host time.
+
+        ``evaluates`` says that the batch runs without gradients, and so has no backward.
+        """
         host_work = _REWRITING * MIN_WORK * (self.operators + _AROUND_THE_FORWARD) * threads
         if evaluates:  # the host takes as long as in training, but no backward gains
             host_work *= 1 + _BACKWARD_WORK
@@ -202,7 +205,8 @@ def is_tiny(parameters: int, elements: int, threads: int = 1) -> bool:
 def num_joined(works: Sequence[float], sent_bytes: int, threads: int) -> int:
     """Return how many of the last microbatches must share one backward to hide the gradient's all-reduce.
 
-    ``works`` holds the work of each microbatch's forward.
+    ``works`` holds the work of each microbatch's forward. ``sent_bytes`` is the size of the gradient that is sent
+    during the backward.
     """
     sending_work = PER_BYTE * sent_bytes * threads
     backward_works = _BACKWARD_WORK * numpy.cumsum(works[::-1])  # of the last one, the last two, and so on

@@ -40,7 +40,10 @@ class _HostAsserts(TorchDispatchMode):
 
 
 def assert_on_host(func: Any, types: Any, args: Any, kwargs: _Arguments) -> None:
-    """Raise if an ATen operator would fail an assertion on a GPU."""
+    """Raise if an ATen operator would fail an assertion on a GPU.
+
+    The arguments are those of ``__torch_dispatch__``, so ``types`` holds the classes of the tensor arguments.
+    """
     name = func.overloadpacket.__name__.strip("_")
     is_plain = all(kind is Tensor for kind in types)  # reading a sharded tensor would call a collective
     if name in _FAULT_FINDERS and is_plain and args[0].is_cuda:

@@ -151,7 +151,10 @@ class ModuleChanges:
         return [change for change in changes if not (change.is_buffer and id(change.new) in statistics)]
 
     def changed_buffer(self, *, waits: bool = True, counts_statistics: bool = True) -> str:
-        """Return the name of a buffer that has changed, or an empty string."""
+        """Return the name of a buffer that has changed, or an empty string.
+
+        If ``counts_statistics`` is false, changes of the `running_statistics` are ignored.
+        """
         changes = (change for snapshot in self._snapshots for change in snapshot.changed_buffers(waits=waits))
         counted = changes if counts_statistics else self.without_running_statistics(changes)
         return next((change.name.strip(".") for change in counted), "")

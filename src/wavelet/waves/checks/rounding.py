@@ -147,7 +147,11 @@ def within(error: float) -> Callable[[float], bool]:
 
 
 def largest_difference(repeated: Any, reference: Any) -> float:
-    """Return the largest relative difference between the real numbers in two runs' values of an output."""
+    """Return the largest relative difference between the real numbers in two runs' values of an output.
+
+    ``reference`` is the output of the first run, to which the differences are relative, and ``repeated`` is the same
+    output of a later run.
+    """
     differences = [0.0]
     for ours, theirs in zip(leaves_of(repeated, 0), leaves_of(reference, 0), strict=False):
         if isinstance(ours, float) and isinstance(theirs, float):

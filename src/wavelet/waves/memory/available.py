@@ -23,7 +23,10 @@ def resident_bytes() -> int:
 
 
 def available_bytes(device: torch.device, root: Path = Path("/")) -> int:
-    """Return the free memory of a GPU, or this rank's share of what the RAM and all enclosing cgroups have left."""
+    """Return the free memory of a GPU, or this rank's share of what the RAM and all enclosing cgroups have left.
+
+    ``root`` is the folder under which ``proc`` and ``sys`` are read.
+    """
     import psutil
 
     if device.type == "cuda":

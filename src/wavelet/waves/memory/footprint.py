@@ -59,7 +59,10 @@ class Footprint:
         return math.inf if bound is None else peak_of(bound)
 
     def knows(self, shapes: Shapes, *, exactly: bool = False) -> bool:
-        """Whether these shapes, or similar ones, were measured."""
+        """Whether these shapes, or similar ones, were measured.
+
+        With ``exactly``, similar shapes do not count.
+        """
         if exactly:
             return any(shapes == measured_shapes for measured_shapes, _ in self.measured)
         return any(_is_similar(shapes, measured_shapes) for measured_shapes, _ in self.measured)
@@ -142,7 +145,11 @@ class Footprint:
 
 
 def single_block(peak: int, saved: int = 0) -> BlockBytes:
-    """Return the bytes of a model that was measured as one block."""
+    """Return the bytes of a model that was measured as one block.
+
+    ``peak`` is the most bytes that the forward or the backward holds, and ``saved`` is recorded as the bytes that the
+    block's forward adds.
+    """
     return BlockBytes(saved=(saved,), gradients=(0,), rising=(peak,), falling=(peak,), turn=0)
 
 

@@ -61,7 +61,10 @@ class Form(NamedTuple):
 
 
 def require_same_terms(whole: Terms, parts: Sequence[Terms], *, is_trimmed: bool) -> None:
-    """Raise `Mismatch` unless the parts divide the elements of the whole batch's terms among them."""
+    """Raise `Mismatch` unless the parts divide the elements of the whole batch's terms among them.
+
+    ``is_trimmed`` says that the parts have lost padding, so that together they may have fewer elements.
+    """
     if any(part.kinds != whole.kinds for part in parts):
         raise Mismatch(Code.TERMS, "the loss has other terms in a microbatch than in the whole batch")
 
@@ -117,7 +120,10 @@ def _form_under(weighting: str, whole: Terms, weighted_parts: Sequence[tuple[flo
 
 
 def updated_form(old: Form | None, new: Form) -> Form:
-    """Return ``new``, with the changes of scale that a comparison with an earlier check's form confirms."""
+    """Return ``new``, with the changes of scale that a comparison with an earlier check's form confirms.
+
+    ``old`` is the form that the earlier check found, or None if there is no such form.
+    """
     if old is None or old.kinds != new.kinds:
         return new
     is_comparable = old.weighting == new.weighting and old.counted == new.counted

@@ -104,7 +104,8 @@ class ForwardVerification:
     ) -> Result:
         """Verify a microbatch, and return its result with the loss's terms and without caches.
 
-        ``added`` are the kinds of node that the fast path may have put into the graph.
+        ``added`` are the kinds of node that the fast path may have put into the graph. ``is_last`` says that no
+        microbatch follows, so the slow comparisons of values are due.
         """
         assert self._verdict is not None
         assert self._coefficients is not None
@@ -130,7 +131,10 @@ class ForwardVerification:
         return result
 
     def need_for_one_call(self, *, hides_gradients: bool) -> NeedForOneCall | None:
-        """Return why the loss must run once and plainly, if a forward has shown that it must."""
+        """Return why the loss must run once and plainly, if a forward has shown that it must.
+
+        ``hides_gradients`` says that ``.grad`` during the forward is not what the plain loop would have there.
+        """
         if self._observer.writes_through_numpy:
             return NeedForOneCall("the loss writes to a parameter through NumPy", "Write to it with torch")
         if self._observer.reads_gradient and hides_gradients:
@@ -186,7 +190,11 @@ class ForwardVerification:
             self._alarms.add(self._leaks.any(), self._note_leak)
 
     def after_backwards(self, *, can_repeat: bool) -> None:
-        """Verify rule 4 for a split batch. If it is broken and the gradient is already shared, warn instead."""
+        """Verify rule 4 for a split batch. If it is broken and the gradient is already shared, warn instead.
+
+        ``can_repeat`` says that the batch can still be repeated, because other ranks either do not have its gradient or
+        accept a correction.
+        """
         self.add_leak_alarm()
         self._alarms.read()
         if self._verdict is None or not self._has_leaked:

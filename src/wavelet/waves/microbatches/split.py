@@ -292,7 +292,10 @@ class SplitRequest:
 
 
 def make_microbatch(rows: Rows, indexes: list[int], sides: Sequence[Side], padding_ids: Sequence[int]) -> Microbatch:
-    """Select some samples, count what they hold, and trim their padding."""
+    """Select some samples, count what they hold, and trim their padding.
+
+    ``indexes`` are the positions of those samples in the batch of ``rows``.
+    """
     batch = rows.select(indexes)
     trimmed, cuts = trim(batch, sides, needed_widths(batch, sides)) if sides else (batch, ())
     return Microbatch(trimmed, indexes, count(batch, len(indexes), padding_ids), cuts)

@@ -38,6 +38,8 @@ def count(batch: Any, samples: int, padding_ids: Sequence[int]) -> dict[str, flo
     """Return a batch's count under each candidate weighting: its samples, labels, tokens and sample weights.
 
     Tokens are also counted without the first column, which a language model never predicts.
+
+    ``padding_ids`` are the token ids that may mean padding. For each id, the entries other than that id are counted.
     """
     counts = {SAMPLES: float(samples)}
     for name, tensor in fields_of(batch).items():

@@ -108,7 +108,10 @@ def _num_indexed_dims(item: Any) -> int:
 
 
 def multiplications(func: Any, args: Any, result: Any) -> int:
-    """Return how many multiplications with weights one of the `PRODUCTS` has made, for ``schedule.computed``."""
+    """Return how many multiplications with weights one of the `PRODUCTS` has made, for ``schedule.computed``.
+
+    ``result`` is what ``func`` has returned for ``args``.
+    """
     if func is torch.einsum:
         return _einsum_multiplications(*args)
     if len(args) < 2 or (func in MATRIX_PRODUCTS and not any(map(is_weight, args))):

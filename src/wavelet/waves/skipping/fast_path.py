@@ -270,6 +270,8 @@ class FastPath:
         """Return the refusal for an error, which may blame the packed attention.
 
         An extension that reads the memory of queries raises only if they stay packed.
+
+        ``where`` is the phrase that follows the error's type in the message, such as ``" in the fast path"``.
         """
         refusal = refusal_for(error, "the loss", where)
         has_plain_loop_passed = self.is_trial or self.is_compared

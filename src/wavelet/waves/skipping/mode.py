@@ -122,7 +122,10 @@ class Rewriting(TorchFunctionMode):
 
     @contextmanager
     def forward(self, sharded: Sequence[nn.Module], gates: Sequence[nn.Module]) -> Iterator[None]:
-        """Surround the forward, given the modules whose weights FSDP gathers and those before which a budget waits."""
+        """Surround the forward, given the modules whose weights FSDP gathers and those before which a budget waits.
+
+        ``sharded`` holds the modules that FSDP gathers, and ``gates`` holds the modules at which a forward may wait.
+        """
         self._sharded = sharded
         self._gates = gates
         for kernel in self.kernels:
