@@ -16,7 +16,10 @@ _uses: Counter[str] = Counter()
 
 
 def next_name(purpose: str, members: Sequence[int]) -> str:
-    """Return an unused name that is the same on all ``members``, whatever each has done with other ranks."""
+    """Return an unused name that is the same on all ``members``, whatever each has done with other ranks.
+
+    ``purpose`` is a word that becomes part of the name, such as ``"group"``.
+    """
     key = f"wavelet-{purpose}-{hashlib.sha256(repr(list(members)).encode()).hexdigest()[:16]}"
     _uses[key] += 1
     return f"{key}-{_uses[key]}"

@@ -55,7 +55,10 @@ class ParzenSGD(Strategy):
         return [(random.Random(f"{self.seed} {me.rank} {me.period}").choice(others), me.weights)]
 
     def arrived(self, me: Trajectory, sender: int | None, letter: list[Tensor]) -> None:
-        """Move this rank's weights toward ``letter``, a peer's weights v, if they have been approaching v."""
+        """Move this rank's weights toward ``letter``, a peer's weights v, if they have been approaching v.
+
+        ``sender`` is the peer's rank, or None if the letter is a reply to this rank. A reply is ignored.
+        """
         if sender is not None and _distance(me.weights, letter) < _distance(me.keep("before"), letter):
             foreach.lerp_(me.weights, letter, me.rate / 2)
 

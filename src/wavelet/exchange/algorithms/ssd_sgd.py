@@ -99,6 +99,8 @@ class SSDSGD(Strategy):
         """Convert a state of a release that all-reduced every step, and therefore counted each update as a period.
 
         In that release all ranks held the server's m and W, so the means of their copies need no correction.
+
+        ``saved`` holds the fields of a `Trajectory` from a checkpoint, and is not modified.
         """
         if "step" not in saved["kept"]:
             return saved

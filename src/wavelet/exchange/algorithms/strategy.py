@@ -295,6 +295,9 @@ MAX_PERIOD = 10_000
 def check_streams(name: str, period: object, training: Training) -> None:
     """Check that a strategy can send weights while a batch is being computed.
 
+    ``name`` is the strategy's name for messages. ``training`` is the engine's configuration, such as its update rule
+    and number of waves.
+
     Raises:
         ValueError: The weights would be stale under the update rule, or the period is too long to plan.
     """

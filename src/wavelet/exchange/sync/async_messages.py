@@ -77,7 +77,11 @@ class Mailbox:
     def open(
         self, on_message: Callable[[], None], on_error: Callable[[BaseException], None], under_way: set[tuple[int, int]]
     ) -> None:
-        """Start the receiving threads, which call the two callbacks and list themselves in ``under_way``."""
+        """Start the receiving threads, which call the two callbacks and list themselves in ``under_way``.
+
+        A thread calls ``on_message`` after it has put a message into the inbox. If receiving fails, the thread calls
+        ``on_error`` with the error and ends.
+        """
         self._on_message, self._on_error, self._under_way = on_message, on_error, under_way
         for thread in self._threads:
             thread.start()
@@ -167,6 +171,7 @@ class AsyncMessages(LocalUpdates):
         self._known: dict[int, list[int]] = {}  # The sets of trained weights, by checksum.
 
     def attach(self, setting: Setting) -> None:
+        """Connect to the engine's runtime, which ``setting`` holds, and refuse a rank with several trajectories."""
         super().attach(setting)
         if len(self._trajectories) > 1:
             raise ValueError(
@@ -175,6 +180,11 @@ class AsyncMessages(LocalUpdates):
             )
 
     def watch(self, describe: Callable[[], dict[str, Any]], on_failure: Callable[[BaseException], None]) -> None:
+        """Start sending heartbeats and receiving letters.
+
+        ``describe`` returns this rank's status for the heartbeats. ``on_failure`` is called with the error, from any
+        thread, when another rank has failed or a letter cannot be received.
+        """
         super().watch(describe, on_failure)
 
         def on_error(error: BaseException) -> None:

@@ -128,7 +128,10 @@ class AllReduceInHalves(OrderedAllReduce):
         return ScatteredSum(self._channel, buckets, gradients), divisor
 
     def all_gather(self, scattered: ScatteredSum) -> list[ArrivingGradients]:
-        """Start the second half. The caller must wait for all of it before the next backward."""
+        """Start the second half. The caller must wait for all of it before the next backward.
+
+        ``scattered`` is the result of the first half, the reduce-scatter.
+        """
         arriving = scattered.gather()
         self._gathering[:] = [part.transfer for part in arriving]
         return arriving

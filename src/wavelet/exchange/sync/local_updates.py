@@ -94,6 +94,7 @@ class LocalUpdates(AmongRanks):
         self._layouts: dict[tuple[bool, ...], BucketLayout] = {}
 
     def attach(self, setting: Setting) -> None:
+        """Connect to the engine's runtime, which ``setting`` holds, and create the trajectories."""
         super().attach(setting)
         if self._warm_up is not None:
             self._warm_up.attach(setting)
@@ -147,6 +148,10 @@ class LocalUpdates(AmongRanks):
             self._after_backward(wave)
 
     def finish(self, wave: int, total: Gradients, share: Share) -> tuple[Gradients, float]:
+        """Return the gradients for the update of ``wave``, and the divisor that makes them a mean.
+
+        ``total`` holds this rank's summed gradients, which may be modified. ``share`` is their weight in the mean.
+        """
         warm_up = self._pending[wave].warm_up
         if warm_up is not None:
             return warm_up.finish(wave, total, share)

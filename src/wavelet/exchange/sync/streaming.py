@@ -44,6 +44,7 @@ class Streaming(LocalUpdates):
         self._seconds_per_byte: deque[float] = deque(maxlen=64)
 
     def attach(self, setting: Setting) -> None:
+        """Connect to the engine's runtime, which ``setting`` holds, and divide the weights into pieces."""
         super().attach(setting)
         self._link = self._channel.ranks.link() if self._measures else (0.0, 0.0)
         self._times = {0: Times.by_size(self._runtime.weights[0], self._period_length)}  # Keyed by their first period.

@@ -55,7 +55,11 @@ class Channel:
         return self._setting.runtime
 
     def watch(self, describe: Callable[[], dict[str, Any]], on_failure: Callable[[BaseException], None]) -> None:
-        """Start sending heartbeats, and watching for other ranks' failures."""
+        """Start sending heartbeats, and watching for other ranks' failures.
+
+        ``describe`` returns this rank's status for the heartbeats. The heartbeat thread calls ``on_failure`` with an
+        error when another rank has failed.
+        """
         self._heartbeat = Heartbeat(self.ranks.group, self.ranks.of_first(uuid.uuid4().hex), describe, on_failure)
 
     def open(self, kind: type[Kind], number: int, size: int, check: Callable[[Flight], None] | None = None) -> Kind:
@@ -206,6 +210,7 @@ class AmongRanks(Exchange):
         self._channel.watch(describe, on_failure)
 
     def of_first(self, value: Any) -> Any:
+        """Return rank 0's ``value``."""
         return self._channel.ranks.of_first(value)
 
     def fail(self, error: BaseException) -> None:

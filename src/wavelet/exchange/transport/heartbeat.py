@@ -57,7 +57,10 @@ class Heartbeat:
         self._thread.start()
 
     def tell(self, text: str, suspect: int | None = None) -> None:
-        """Publish once why this rank stops. The other ranks report the first failure that was published."""
+        """Publish once why this rank stops. The other ranks report the first failure that was published.
+
+        ``text`` is the reason. ``suspect`` is the rank that is blamed, and None blames this rank.
+        """
         if self._told or self._stopped.is_set():
             return
         self._told = True
