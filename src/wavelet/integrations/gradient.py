@@ -144,7 +144,10 @@ class ToolGradient:
             stack.enter_context(optimizer.register_step_post_hook(torch.no_grad()(lambda *_: after_update(model))))
 
     def backward(self, batch: Any, compute: Compute, *, scale: float | Tensor, sync: bool) -> Computed:
-        """Add the batch's gradient to ``.grad``, and then make the calls that its forwards have postponed."""
+        """Add the batch's gradient to ``.grad``, and then make the calls that its forwards have postponed.
+
+        The gradient is multiplied by ``scale``. With ``sync``, ``.grad`` is then averaged over the ranks.
+        """
         with self._expecting([batch], [compute]) as (call,):
             step = self.engine.backward(batch, scale=scale, sync=sync)
         self._is_synchronized = sync
@@ -153,7 +156,10 @@ class ToolGradient:
     def backward_many(
         self, batches: Sequence[Any], computes: Sequence[Compute], *, scales: Sequence[Tensor], sync: bool
     ) -> list[Computed]:
-        """Like `backward`, for the batches of one update, which may overlap."""
+        """Like `backward`, for the batches of one update, which may overlap.
+
+        ``scales`` holds the factor for each batch's gradient.
+        """
         with self._expecting(batches, computes) as calls:
             steps = self.engine.backward_many(batches, scale=scales, sync=sync)
         self._is_synchronized = sync

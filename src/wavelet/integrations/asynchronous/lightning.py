@@ -33,6 +33,9 @@ class AsynchronousLightningSteps(Tool):
     The engine runs ``training_step`` for each wave's part of a batch, on a view of the LightningModule that has the
     weights of that wave's replica.
 
+    Args:
+        is_overridden: Lightning's function that tells whether a module overrides the named hook.
+
     Attributes:
         words: The advice in the engine's error messages, in Lightning's terms.
 

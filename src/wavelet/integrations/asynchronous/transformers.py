@@ -75,7 +75,11 @@ class AsynchronousTrainerSteps(Tool):
         stack.enter_context(replaced(accelerator, "clip_grad_norm_", lambda *_, **__: None))
 
     def training_step(self, inputs: dict[str, Any], num_items_in_batch: Any) -> Tensor:
-        """Submit a batch to the waves, and return what it adds to the logged loss."""
+        """Submit a batch to the waves, and return what it adds to the logged loss.
+
+        ``num_items_in_batch`` is the Trainer's count of the targets in all batches of this update, or None if the
+        Trainer does not count them.
+        """
         trainer = self._trainer
         if not self._has_begun:  # by now Accelerate has wrapped the optimizer
             no_step = as_step_of(trainer.optimizer, partial(mark_stepped, self._optimizer))

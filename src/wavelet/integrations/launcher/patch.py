@@ -19,6 +19,7 @@ class ScriptPatch(FrameworkPatch):
     """What `patch` returns. It has ``last_schedule`` and ``undo()``, which the end of a ``with`` block calls."""
 
     def __init__(self, options: dict[str, Any], further_wrappers: Iterable[Wrapper] = ()) -> None:
+        """Patch the trainers and strategies, and also the functions that ``further_wrappers`` name."""
         super().__init__([*trainer_wrappers(), *strategy_wrappers(), *further_wrappers], options, is_unedited=True)
         self._changes.enter_context(SUMMARY.counting())
 
