@@ -16,7 +16,10 @@ _TRIAL_SIZES = (96, 64), (64, 128)
 
 
 def common_shape(source: str, processor: Any) -> tuple[int, ...]:
-    """Return the channels, height and width that a processor gives to every image, or raise a ValueError."""
+    """Return the channels, height and width that a processor gives to every image, or raise a ValueError.
+
+    ``source`` names the model that the processor belongs to, for the error message.
+    """
     from PIL import Image
 
     shapes = {tuple(pixels_of(processor, Image.new("RGB", size)).shape) for size in _TRIAL_SIZES}

@@ -77,7 +77,10 @@ def classifier_metrics(
     classes: Sequence[str],
     autocast: torch.dtype | None,
 ) -> Metrics:
-    """Score a Hugging Face classifier. ``classify`` computes `loss_and_predictions` for a batch."""
+    """Score a Hugging Face classifier. ``classify`` computes `loss_and_predictions` for a batch.
+
+    ``classes`` holds the names of the classes in the order of their ids.
+    """
     counts: Counter[tuple[str, str]] = Counter()
 
     def counting_loss(_: nn.Module, batch: dict[str, Tensor]) -> Tensor:

@@ -88,6 +88,9 @@ def read_encoded(source: ImageSource) -> bytes:
 def open_encoded(contents: bytes, draft_size: int | None) -> Image:
     """Open an image without decoding its pixels yet.
 
+    ``contents`` are the bytes of the image's file. A JPEG will be decoded at a reduced size if both sides then keep
+    ``draft_size`` pixels. With None, every image has its full size.
+
     Raises:
         ValueError: The format is not known, or the image is too large or has floating-point pixels.
     """

@@ -119,7 +119,10 @@ def normalize(name: str) -> str:
 
 @lru_cache(maxsize=_NUM_REMEMBERED_NAMES)
 def column_name(cell: str) -> str:
-    """Return the normalized name of a column, from which `as_written` gets the user's spelling back."""
+    """Return the normalized name of a column, from which `as_written` gets the user's spelling back.
+
+    ``cell`` is the column's name as it is written, such as a cell of a table's header.
+    """
     name = _ColumnName(normalize(cell))
     name.written = " ".join(cell.split())
     return name

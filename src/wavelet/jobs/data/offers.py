@@ -35,7 +35,10 @@ _Fields = dict[str, list[Any]]
 
 
 def show_and_offer(records: Sequence[Record], task: str | None, option: str = "") -> str:
-    """Return the end of an error message: each field with a sample, and suggested options, prefixed by `option`."""
+    """Return the end of an error message: each field with a sample, and suggested options, prefixed by `option`.
+
+    ``task`` is the task that the offers must suit, such as ``"lm"``, or None if the user has not named a task.
+    """
     usable = _usable_fields(records)
     offers = _offers(usable, task)
     remedy = ", or ".join(f"`{f'{option} {flags}'.strip()}` to {purpose}" for flags, purpose in offers)
@@ -46,7 +49,10 @@ def show_and_offer(records: Sequence[Record], task: str | None, option: str = ""
 
 
 def offer_texts(records: Sequence[Record], *, needs_pair: bool) -> str:
-    """Return the end of an error message for data that needs no labels: its fields, and the options for its texts."""
+    """Return the end of an error message for data that needs no labels: its fields, and the options for its texts.
+
+    ``needs_pair`` says that each example must have a second text.
+    """
     texts = [path for path, values in _usable_fields(records).items() if kinds.are_texts(values)]
     columns = Columns(PLACEHOLDER, PLACEHOLDER) if needs_pair else Columns(only(texts, names.TEXT_COLUMNS))
     hint = f". Write a field in place of each {PLACEHOLDER}" if PLACEHOLDER in columns else ""

@@ -235,6 +235,8 @@ def _json_records(text: str, *, wraps_rows: bool) -> Iterator[Record]:
 def read_class_folders(files: Sequence[Path], wanted: Wanted, task: str | None) -> FileContents | None:
     """Read text files in one folder per class as ``text`` and ``label``. Return None for any other layout.
 
+    ``task`` is the requested task, as from ``--task``, or None if no task was named.
+
     Raises:
         ValueError: No option says whether the folders are classes, or only divide a corpus.
     """

@@ -88,6 +88,8 @@ class RowSelection:
     def leave_out(self, is_lacking: Callable[[Record], bool], lack: str) -> None:
         """Drop incomplete rows with a warning. `lack` describes such a row in messages, as in ``no answer``.
 
+        ``is_lacking`` is called with each record, and returns whether that record is incomplete.
+
         Raises:
             ValueError: Every row is incomplete.
         """

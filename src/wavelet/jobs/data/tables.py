@@ -25,6 +25,9 @@ _MAX_NAME_LENGTH = 24  # a longer cell in the first line is more likely a text t
 class NoHeader(ValueError):
     """A table has no recognized header. The message has offers for training on texts.
 
+    Args:
+        remedy: The end of the message, which tells the user what to do.
+
     Attributes:
         problem: The start of the message, for a reader that makes other offers.
         records: A sample of the rows, by the names or numbers that an offer should use.
@@ -77,7 +80,10 @@ class Wanted(NamedTuple):
 
 
 def table_records(lines: Sequence[str], suffix: str, wanted: Wanted) -> Iterator[Record] | None:
-    """Return each row's place and values, or None for prose. Without a header, the columns are named 1, 2 and so on."""
+    """Return each row's place and values, or None for prose. Without a header, the columns are named 1, 2 and so on.
+
+    ``suffix`` is the file's extension, such as ``".csv"``.
+    """
     csv.field_size_limit(2**31 - 1)  # a document can be longer than the default of 128 KiB
     is_table, groups, is_numbered = suffix in (".csv", ".tsv"), wanted.groups(), wanted.is_numbered()
     filled = [line for line in lines if line.strip()]

@@ -78,7 +78,10 @@ def has_labels(lines: Sequence[str], pattern: re.Pattern[str]) -> ValueError:
 
 
 def check_words_have_no_tags(lines: Sequence[str], *, could_be_prose: bool) -> None:
-    """Raise a ValueError for a word with its tags on each line, as in CoNLL, or for tags inside sentences."""
+    """Raise a ValueError for a word with its tags on each line, as in CoNLL, or for tags inside sentences.
+
+    ``could_be_prose`` says that the file is not known to be a table. Only then are tags inside sentences looked for.
+    """
     sample = _sample(lines)
     num_gaps = sum(not line.strip() for line in lines[1:-1])
     has_sentences = 0 < num_gaps < (len(lines) - 2) / 2  # and is not only double-spaced

@@ -44,7 +44,11 @@ def unwrap(records: list[Record], rows_in: RowsIn) -> list[Record]:
 
 
 def check_not_wrapped(record: Record, task: str | None, *, has_named_text: bool) -> None:
-    """Raise a ValueError that offers ``--rows-in`` if a file's only record consists mostly of lists of rows."""
+    """Raise a ValueError that offers ``--rows-in`` if a file's only record consists mostly of lists of rows.
+
+    ``task`` is the requested task, or None. ``has_named_text`` says that the user has named the text's column or
+    that images are read, so that the error need not offer templates.
+    """
     values = record[1]
     lists = dict(_lists(values))
     is_example = any(isinstance(values.get(name), str) for name in (*names.TEXT_COLUMNS, *names.PROMPT_COLUMNS))
