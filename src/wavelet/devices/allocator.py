@@ -290,6 +290,8 @@ def find_tcmalloc() -> Path | None:
 def environment(allocator: str, base: Mapping[str, str] = os.environ) -> dict[str, str]:
     """Return the environment variables that make a child process use ``allocator``, whatever this process uses.
 
+    ``base`` is the environment to start from. The result is a changed copy of ``base``.
+
     Raises:
         ValueError: `allocator` is not known or not installed.
     """

@@ -50,7 +50,9 @@ def load_kernel(
     """Load the functions ``name`` and ``name_workspace`` of a source, built for this processor and compared with torch.
 
     ``structure`` mirrors the C++ struct that both functions take. Its size, including nested structs, must equal the
-    library's ``name_call_size()``. With extra compiler ``flags``, the package's prebuilt library is not used.
+    library's ``name_call_size()``. With extra compiler ``flags``, the package's prebuilt library is not used. ``trial``
+    is the kernel's self-test. It is called with the loaded kernel, and returns pairs of the kernel's result and torch's
+    result, which must be close.
 
     Raises:
         BuildFailed: The kernel cannot be built or loaded on this machine.

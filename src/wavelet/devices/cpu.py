@@ -201,6 +201,7 @@ class Cpu(Device):
         return time.perf_counter()
 
     def seconds(self, moments: list[float]) -> list[float]:
+        """Return the timestamps from `moment` unchanged, since on a CPU ``moments`` are already in seconds."""
         return moments
 
     def library_bytes(self) -> int:

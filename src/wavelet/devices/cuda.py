@@ -195,6 +195,7 @@ class Cuda(Device):
         return self._event(wave, enable_timing=True)
 
     def seconds(self, moments: list[torch.cuda.Event]) -> list[float]:
+        """Wait for the events in ``moments``, and return the time of each in seconds since the first event."""
         for moment in moments:
             moment.synchronize()
         return [moments[0].elapsed_time(moment) / 1000 for moment in moments]
@@ -256,6 +257,10 @@ class TwoStreams(Streams):
 
     @contextmanager
     def backward(self, index: int, leaves: Iterable[Tensor]) -> Iterator[None]:
+        """Surround the backward of batch ``index`` with its stream.
+
+        ``leaves`` are the leaf tensors of the batch's graph, whose gradients are added after the earlier backwards'.
+        """
         with ExitStack() as stack:
             for leaf in leaves:
                 if leaf.requires_grad:
@@ -274,6 +279,7 @@ class TwoStreams(Streams):
         return event
 
     def follow(self, mark: object) -> None:
+        """Make the current stream wait for ``mark``, an event from the method `mark`. With None, nothing waits."""
         if mark is not None:
             torch.cuda.current_stream(self._device).wait_event(cast("torch.cuda.Event", mark))
 

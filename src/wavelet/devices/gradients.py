@@ -96,7 +96,10 @@ def mean_of_window(window: Sequence[Gradients], size: int) -> Gradients:
 
 
 def midpoints(older: Gradients, newer: Gradients) -> Gradients:
-    """Return the mean of a full window of two. It takes one pass over memory and not two, but rounds differently."""
+    """Return the mean of a full window of two. It takes one pass over memory and not two, but rounds differently.
+
+    ``older`` and ``newer`` are the window's two lists of gradients. The tensors of ``older`` may be overwritten.
+    """
     are_dense = [_are_all_dense([old, new]) for old, new in zip(older, newer, strict=True)]
     if any(are_dense):
         foreach.lerp_(list(compress(older, are_dense)), list(compress(newer, are_dense)), 0.5)  # type: ignore[arg-type]

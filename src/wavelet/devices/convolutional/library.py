@@ -20,7 +20,10 @@ _NO_TENSORS = int, float, type(None)
 
 
 def call_structure(pointers: Sequence[str], integers: Sequence[str], doubles: Sequence[str] = ()) -> type[Any]:
-    """Return the ctypes mirror of a source's ``Call`` struct, given the fields that follow the four common ones."""
+    """Return the ctypes mirror of a source's ``Call`` struct, given the fields that follow the four common ones.
+
+    ``pointers``, ``integers`` and ``doubles`` are the names of the fields of each type, in the struct's order.
+    """
     fields = [
         ("num_threads", ctypes.c_int64),
         ("run_on_threads", ctypes.c_void_p),

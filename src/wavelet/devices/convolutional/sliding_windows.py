@@ -67,7 +67,10 @@ class NativeWindows(ImageLibrary):
         return output, winners
 
     def pool_gradient(self, gradient: Tensor, winners: Tensor, shape: Sequence[int], window: SquareWindow) -> Tensor:
-        """Return the gradient of the input of `pool`, given that input's ``shape`` and the maxima's positions."""
+        """Return the gradient of the input of `pool`, given that input's ``shape`` and the maxima's positions.
+
+        ``winners`` holds those positions, as `pool` has returned them.
+        """
         grad_input = empty_images(*shape)
         operands = {"output": channels_last(gradient), "winners": winners.contiguous()}
         self._slide(_DIFFERENTIATE_POOL, shape, window, **operands, grad_input=grad_input)
