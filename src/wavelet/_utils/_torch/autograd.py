@@ -91,7 +91,10 @@ def saved(node: Any, name: str) -> Any:
 
 
 def shape_of(node: Any, output: int = 0) -> tuple[int, ...]:
-    """Return the shape of a tensor that a node's forward made. A nested tensor has none, and counts as empty."""
+    """Return the shape of a tensor that a node's forward made. A nested tensor has none, and counts as empty.
+
+    ``output`` is the index of that tensor among the forward's outputs.
+    """
     metadata = node._input_metadata[output]
     return (0,) if metadata.is_nested_tensor else tuple(metadata.shape)
 

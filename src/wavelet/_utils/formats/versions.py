@@ -21,7 +21,10 @@ class NewerFormatError(ValueError):
 
 
 def refuse_newer(what: str, found: object, supported: int) -> None:
-    """Raise a `NewerFormatError` that names ``what`` if its version is above the supported one."""
+    """Raise a `NewerFormatError` that names ``what`` if its version is above the supported one.
+
+    ``found`` is the format version that was read. A value that is not an integer is not refused here.
+    """
     if isinstance(found, int) and found > supported:
         raise NewerFormatError(
             f"{what} has format version {found}, and Wavelet {__version__} reads versions up to {supported}: "

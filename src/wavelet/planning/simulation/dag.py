@@ -149,7 +149,10 @@ class Dag:
         return len(self.tasks) - 1
 
     def exchanges(self, iteration: int, buckets: Sequence[SimulatedBucket], backward_done: dict[int, int]) -> list[int]:
-        """Add an all-reduce for each bucket once it is complete. Return a list with the last one's index, if any."""
+        """Add an all-reduce for each bucket once it is complete. Return a list with the last one's index, if any.
+
+        ``backward_done`` is the result of `backward`: the index of each task, by the number of layers finished so far.
+        """
         return [self.exchange(iteration, bucket.size, [backward_done[bucket.left]]) for bucket in buckets][-1:]
 
     def update(self, iteration: int, after: Iterable[int], *, lane: int = COMPUTE) -> int:
