@@ -215,6 +215,8 @@ def measure(
 ) -> Measurement:
     """Run `system` for round `number` in fresh processes, each with its share of the plan's batches.
 
+    With ``evaluate``, rank 0 of a system that trains measures the validation loss at the end.
+
     Raises:
         RunFailed: A process failed.
     """
@@ -261,7 +263,10 @@ def measure(
 def run_side_by_side(
     specs: Sequence[Spec], variables: dict[str, str], on_event: Hear, *, hosts: Sequence[Host] | None = None
 ) -> list[Event]:
-    """Run one worker for each spec, start their timed parts together, and return their results."""
+    """Run one worker for each spec, start their timed parts together, and return their results.
+
+    ``variables`` are the environment variables of the workers.
+    """
     launches = [launch_of(run_system, spec, variables, hosts[spec.rank] if hosts else None) for spec in specs]
     with Workers(launches, on_event) as workers:
         workers.receive()

@@ -60,7 +60,10 @@ def recording_failure(failures: dict[Key, RunFailed] | None, system: Key, *, bas
 
 
 def speedups(seconds: Iterable[float], *, over: Iterable[float]) -> list[float]:
-    """Return a system's speed relative to another's, in each of the first rounds that both have run."""
+    """Return a system's speed relative to another's, in each of the first rounds that both have run.
+
+    ``seconds`` holds the system's time in each round, and ``over`` holds the other system's times.
+    """
     return [theirs / ours for ours, theirs in zip(seconds, over, strict=False)]
 
 

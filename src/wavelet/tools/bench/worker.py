@@ -51,7 +51,10 @@ class WorkerTask:
 
 
 def launch_of(run: Callable[[Any], Event], task: object, variables: dict[str, str], host: Host | None = None) -> Launch:
-    """Describe a worker that calls ``run(task)`` with these environment variables."""
+    """Describe a worker that calls ``run(task)`` with these environment variables.
+
+    ``host`` is the simulated host in whose network namespace the worker runs, or None for no simulated host.
+    """
     return Launch(__name__, {"call": pickle.dumps(partial(run, task)).hex()}, variables, host)
 
 

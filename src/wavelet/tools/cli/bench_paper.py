@@ -41,6 +41,9 @@ def bench_paper(
 
     The JSON file is rewritten after each experiment.
 
+    ``rounds`` is the number of timed runs of each system, or None for the default. ``target`` is the JSON file for the
+    results, or None to write no file.
+
     Raises:
         CommandError: A model or the device is unknown, or no model could be built.
         RunFailed: An experiment has failed. This is raised only after all the others have run.

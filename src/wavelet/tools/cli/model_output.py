@@ -65,6 +65,8 @@ class ModelOutput:
         """Write the model of a stopped run to a new path, and return that path.
 
         An unfinished model must not pass for the finished one, replace an earlier one, or block a rerun of the command.
+
+        ``step`` is the step at which the run has stopped, and becomes part of the path's name.
         """
         if self._file is not None:
             path = _unused(self.path.parent, f"{self.path.stem}-step-{step}", self.path.suffix)

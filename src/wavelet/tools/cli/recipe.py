@@ -81,6 +81,8 @@ class Recipe:
     def applied_to(self, job: Job, num_steps: int | None, accumulate: int) -> tuple[Job, str | None]:
         """Return the job for a run of `num_steps` batches, and its new schedule in words.
 
+        ``accumulate`` is the number of batches per update.
+
         Raises:
             CommandError: The schedule does not suit this job or this run.
         """
@@ -113,7 +115,11 @@ class Recipe:
 
 
 def choose_learning_rates(job: Job, settings: FineTuning | None, save: Path | None, resume: int | str) -> None:
-    """Apply a classifier's default rates unless ``--lr`` is given. A resumed run gets the groups of its checkpoint."""
+    """Apply a classifier's default rates unless ``--lr`` is given. A resumed run gets the groups of its checkpoint.
+
+    ``settings`` holds the options for fine-tuning, and with None nothing is changed. ``save`` is the folder of the
+    checkpoints, or None. ``resume`` is ``"auto"``, ``"never"`` or the step to resume from.
+    """
     from wavelet.jobs.pretrained import PretrainedJob
     from wavelet.tools.cli.saving import num_saved_groups
 

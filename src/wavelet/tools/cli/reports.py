@@ -133,7 +133,11 @@ def workloads_of(job: Job) -> dict[str, Workload]:
 
 
 def plan_points(found: Profile, update: str, accumulate: int) -> list[Point]:
-    """Return the predicted speed and memory of one wave, and of two waves within 1 to 2 times one wave's memory."""
+    """Return the predicted speed and memory of one wave, and of two waves within 1 to 2 times one wave's memory.
+
+    ``found`` is the job's profile, ``update`` names the update rule, and ``accumulate`` is the number of batches per
+    update.
+    """
     plans: list[Plan] = [make_plan(found, f"{ratio}x", 2, update=update, accumulate=accumulate) for ratio in BUDGETS]
     alone = plans[0].one_wave_samples_per_second
     assert alone is not None
@@ -144,7 +148,10 @@ def plan_points(found: Profile, update: str, accumulate: int) -> list[Point]:
 
 
 def other_points(job: Job, batch: Any, samples: int) -> Iterator[Point]:
-    """Measure one wave with activation checkpointing and with smaller batches, omitting variants that fail."""
+    """Measure one wave with activation checkpointing and with smaller batches, omitting variants that fail.
+
+    ``samples`` is the number of samples in ``batch``.
+    """
     with suppress(Exception):  # a model may accept only one batch size, or fail under checkpointing
         point = _one_wave(profile(_checkpointed(job.model), job.loss, batch, waves=(1,), autocast=job.autocast))
         yield Point("checkpointing", "checkpointing", *point, measured=True)

@@ -162,7 +162,11 @@ def show_result(job: Job, loop: Loop, options: dict[str, Any], outcome: Training
 
 
 def advise_more_epochs(num_steps: int | None, accumulate: int, accuracy: float | None, *, needs_force: bool) -> None:
-    """Suggest more epochs if the default single epoch of ``num_steps`` batches was short and left room to learn."""
+    """Suggest more epochs if the default single epoch of ``num_steps`` batches was short and left room to learn.
+
+    ``accumulate`` is the number of batches per update, and ``accuracy`` is the validation accuracy, or None if there is
+    none. ``needs_force`` says that another run would overwrite this run's files, and so needs ``--force``.
+    """
     num_updates = math.ceil((num_steps or 0) / accumulate)
     if 0 < num_updates < _FEW_UPDATES and (accuracy is None or accuracy < _HIGH_ACCURACY):
         options = f"--epochs {math.ceil(_FEW_UPDATES / num_updates)}{' --force' if needs_force else ''}"

@@ -285,7 +285,10 @@ def _speed(job: Job, num_timed: int, stopwatch: Stopwatch) -> dict[str, Any]:
 
 
 def validate(job: Job, validator: Validator, trained: TrainingResult, stop: StopSignal) -> TrainingResult:
-    """Validate on rank 0, and add the metrics to the result. An error or a signal becomes the result's `failure`."""
+    """Validate on rank 0, and add the metrics to the result. An error or a signal becomes the result's `failure`.
+
+    ``trained`` is the result of the finished training.
+    """
     if job.validation is None or not is_first():
         return trained
     cancelled = "the training is complete, and only the validation is left out"

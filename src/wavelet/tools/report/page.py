@@ -201,7 +201,10 @@ _SCHEMES = {"light": LIGHT, "dark": DARK}
 
 
 def in_both_schemes(draw: Callable[[Colours], dict[str, Any]]) -> dict[str, dict[str, Any]]:
-    """A figure in light and in dark, between which the page's script chooses."""
+    """A figure in light and in dark, between which the page's script chooses.
+
+    ``draw`` is called with the colours of each scheme, and returns the figure in those colours.
+    """
     return {name: draw(colours) for name, colours in _SCHEMES.items()}
 
 

@@ -25,7 +25,10 @@ def tell(line: str, file: TextIO | None = None) -> None:
 
 
 def measuring(subject: str, total: float | None = None) -> Bar:
-    """Announce a measurement in a log, and return the bar that shows it on a terminal."""
+    """Announce a measurement in a log, and return the bar that shows it on a terminal.
+
+    ``subject`` is the phrase that follows the word "measuring", such as ``"the timeline of a copy"``.
+    """
     if file := _log_file():
         tell(f"Measuring {subject}.", file)
     return Bar(f"measuring {subject}", total)

@@ -46,7 +46,10 @@ def summarize(comparison: PairedResults) -> dict[str, Any]:
 
 
 def means(summaries: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """Return the geometric means over all jobs, for the rows and gains that each of them has."""
+    """Return the geometric means over all jobs, for the rows and gains that each of them has.
+
+    ``summaries`` holds one summary for each job.
+    """
     rows = {}
     for row in ROWS:
         # Without padding, grouping by length changes nothing: the tuned loop stands in.
