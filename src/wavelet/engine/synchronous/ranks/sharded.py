@@ -162,9 +162,8 @@ class ShardedPeers(Peers):
             if self._sharding.on_any_rank(False):  # a rank that could not plan votes True in `abandon_choice`
                 raise BudgetError("another rank could not plan its batch within the budget; its error says why.")
         elif self._mode is _Mode.GATHERED and is_first:
-            if not self._has_fixed_microbatches and self._vote_finds_objection(
-                self._gathering.objection_to(choice, self._model)
-            ):
+            needs_vote = not self._has_fixed_microbatches
+            if needs_vote and self._vote_finds_objection(self._gathering.objection_to(choice, self._model)):
                 self._stack.close()
                 self._mode = _Mode.WHOLE
                 return self._whole(self._gathering.refusal, self._fast)
@@ -248,9 +247,9 @@ class ShardedPeers(Peers):
 
         After repeated objections the ranks back off: for a growing number of batches this returns False without a vote.
         """
-        return self._gathering.take_turn() and not self._vote_finds_objection(
-            self._gathering.objection_before(self._model)
-        )
+        if not self._gathering.take_turn():
+            return False
+        return not self._vote_finds_objection(self._gathering.objection_before(self._model))
 
     def _vote_finds_objection(self, objection: Refusal | None) -> bool:
         """Vote on gathering, and return whether any rank objects."""
