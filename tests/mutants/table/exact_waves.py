@@ -11,7 +11,7 @@ MUTANTS = [
     Mutant("exact-waits", PENDING, "part.transfer.wait()", "pass", HAZARDS),
     Mutant("exact-lookups-in-loss", PENDING, "self.watch_lookups()", "pass", HAZARDS),
     Mutant("exact-lookups", "engine/synchronous/core.py", "self.overlapping.pending.watch_lookups()", "pass", HAZARDS),
-    Mutant("exact-views", OBSTACLES, "not is_only_user_of_storage(tensor) or ", "", HAZARDS),
+    Mutant("exact-views", OBSTACLES, "storage_users.has_other_user(tensor) or ", "", HAZARDS),
     Mutant("exact-optimizer", OBSTACLES, "type(member) not in SEPARABLE", "False", HAZARDS),
     Mutant("exact-hook", OBSTACLES, "has_observed_step(member)", "False", HAZARDS),
 ]

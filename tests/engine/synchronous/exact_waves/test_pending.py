@@ -24,6 +24,7 @@ from wavelet._utils._torch.patches import PATCHES
 from wavelet.devices import allocator
 from wavelet.devices.products import native
 from wavelet.engine.synchronous.exact_waves.partial_step import PartialStep, partial_steps
+from wavelet.engine.synchronous.exact_waves.storage_users import StorageUsers
 from wavelet.exchange import AllReduce
 from wavelet.exchange.sync.halves import ScatteredSum
 from wavelet.exchange.sync.ordered import OrderedAllReduce
@@ -140,6 +141,38 @@ def wrap_in_ddp(rank, size):
 
 def test_a_model_in_ddp_is_updated_within_the_call():
     ranks.run(wrap_in_ddp, 2)
+
+
+def leave_views_in_garbage(rank, size):
+    """A trial that fails in an audit leaves such a cycle, with its exception."""
+    scenario = WithoutOptimizations(rank)
+    gc.disable()
+    try:
+        with scenario.engine() as engine:
+            train(scenario, engine, range(2))
+            for step in range(2, 6):
+                cycle = [weight.detach() for weight in scenario.weights]
+                cycle.append(cycle)
+                del cycle
+                train(scenario, engine, [step])
+                assert is_withheld(scenario.weights[4])
+    finally:
+        gc.enable()
+    assert_same(scenario.weights, weights_after(rank, 6))
+
+
+def test_a_view_in_garbage_does_not_stop_the_overlap():
+    ranks.run(leave_views_in_garbage, 2)
+
+
+def test_a_view_that_stays_causes_ever_fewer_collections():
+    weight, users = torch.ones(2), StorageUsers()
+    view = weight[0]
+    with mock.patch.object(gc, "collect") as collect:
+        assert all(users.has_other_user(weight) for _ in range(100))
+        del view
+        assert not users.has_other_user(weight)
+    assert collect.call_count == 7  # at the findings 1, 2, 4, 8, 16, 32 and 64
 
 
 def change_the_threads(rank, size):
