@@ -73,7 +73,7 @@ def read_index(path: Path) -> dict[str, IndexEntry]:
     pickled, last = data[:-_TRAILER_BYTES], data[-_TRAILER_BYTES:]
     is_marked = last.startswith(_MARK)
     if is_marked and last != _checksum(pickled):
-        raise ValueError("its checksum is another")
+        raise ValueError("its checksum does not match")
     index = _Unpickler(io.BytesIO(data)).load()
     checksums = getattr(index, "checksums", None)
     if checksums is not None and not is_marked:

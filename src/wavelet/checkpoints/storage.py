@@ -202,7 +202,7 @@ class Stored:
             file.seek(entry.offset)
             data = file.read(entry.length)
         if entry.checksum is not None and entry.checksum != zlib.crc32(data):
-            raise CheckpointError(f"the checksum of {key} is another")
+            raise CheckpointError(f"the checksum of {key} does not match")
         if is_legacy(data):
             return load_legacy(data, entry.dtype)
         tensor: Tensor = torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)
