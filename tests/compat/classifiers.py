@@ -1,4 +1,4 @@
-"""Records runs of `wavelet train` on Hugging Face classifiers, with their models, data and later losses.
+"""Records runs of `wavelet train` on Hugging Face classifiers, with their models, data, later losses and results.
 
 PYTHONPATH=SOURCE_OF_THE_RELEASE python -m tests.compat.classifiers tests/compat/releases/VERSION-classifiers.tar.xz
 """
@@ -30,6 +30,15 @@ def losses_of(kind, num_steps, options=""):
     return losses
 
 
+def results_of(kind):
+    """Return the JSON of `wavelet evaluate` and the rows of `wavelet predict` for the saved model."""
+    model_and_data = f"{kind}/tuned --data {DATA[kind]} --force"
+    assert run(f"evaluate {model_and_data} --json scores.json".split()) == 0
+    assert run(f"predict {model_and_data} --output rows.jsonl".split()) == 0
+    rows = list(map(json.loads, Path("rows.jsonl").read_text().splitlines()))
+    return {"scores": json.loads(Path("scores.json").read_text()), "rows": rows}
+
+
 def record():
     fine_tuning.text_classifier(Path("texts"))
     without_dropout = {"hidden_dropout_prob": 0.0, "attention_probs_dropout_prob": 0.0}  # masks differ by platform
@@ -38,7 +47,8 @@ def record():
     for number, path in enumerate(sorted(Path("images/data/good").iterdir())):
         Image.new("I;16", (16, 16), 100 * number).save(path)  # 12 bits, which the releases after 0.6.0 brighten
     for kind in DATA:
-        Path(kind, "losses.json").write_text(json.dumps(losses_of(kind, NUM_STEPS)))
+        Path(kind, "losses.json").write_text(json.dumps(losses_of(kind, NUM_STEPS, f"--output {kind}/tuned")))
+        Path(kind, "results.json").write_text(json.dumps(results_of(kind)))
         losses_of(kind, SAVED_AT, f"--save {kind}/run")
 
 

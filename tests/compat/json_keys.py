@@ -32,12 +32,30 @@ COMMANDS = {
     "bench-paper": ["bench", "--paper", "miniature", "--rounds", "1"],
     "train-texts": ["train", "--steps", "12"],
     "train-images": ["train", "--steps", "12"],
+    **{f"{command}-{kind}": [command] for command in ("evaluate", "predict") for kind in ("texts", "images")},
 }
-_FINE_TUNED = {"train-texts": fine_tuning.text_classifier, "train-images": fine_tuning.image_classifier}
+WITHOUT_JSON = {"run"}
+_CLASSIFIERS = {"texts": fine_tuning.text_classifier, "images": fine_tuning.image_classifier}
 
 
 def names(release):
-    return [name for name in COMMANDS if name not in _FINE_TUNED or release in since("0.6.0")]
+    return [name for name in COMMANDS if release in since(_first_release_of(name))]
+
+
+def _first_release_of(name):
+    command, _, kind = name.partition("-")
+    if kind not in _CLASSIFIERS:
+        return "0.1.0.early"
+    return "0.6.0" if command == "train" else "0.7.0"
+
+
+def _classifier_arguments(command, kind, folder):
+    """Return the model and the data for a command. Those other than ``train`` get a model that it has saved."""
+    model, *data = _CLASSIFIERS[kind](folder)
+    if command == "train":
+        return [model, *data]
+    assert run(["train", model, *data, "--steps", "2", "--output", f"{folder}/tuned"]) == 0
+    return [f"{folder}/tuned", *data]
 
 
 def keys(value, path=()):
@@ -59,14 +77,18 @@ def written_by(name):
         mock.patch.object(bench_paper, "run_task", run_here),
         mock.patch("wavelet.tools.cli.doctor._NUM_ROUNDS", 1),
     ):
-        file = Path(folder, "result.json")
-        arguments = [*COMMANDS[name], "--json", str(file)]
-        if name in _FINE_TUNED:
-            arguments += _FINE_TUNED[name](Path(folder))
+        command, _, kind = name.partition("-")
+        flag, file_name = ("--output", "rows.jsonl") if command == "predict" else ("--json", "result.json")
+        file = Path(folder, file_name)
+        arguments = [*COMMANDS[name], flag, str(file)]
+        if kind in _CLASSIFIERS:
+            arguments += _classifier_arguments(command, kind, Path(folder))
         if name == "advise-ranks":
             job = Path(folder, "job.py")
             job.write_text(JOB_OF_RANKS)
             ranks.command(*arguments, job)
         else:
             assert run(arguments) == 0
-        return sorted({"/".join(path) for path in keys(json.loads(file.read_text("utf-8")))})
+        text = file.read_text("utf-8")
+        written = list(map(json.loads, text.splitlines())) if file.suffix == ".jsonl" else json.loads(text)
+        return sorted({"/".join(path) for path in keys(written)})

@@ -93,6 +93,10 @@ TWO_RANKS = {
     "biased": Program({}, ("BiasedLocalSGD", {"period": 3, "periods": [3, 3]})),
     "dream-ddp": Program({}, ("DreamDDP", {"period": 3, "measure": False})),
     "diloco": Program({}, ("DiLoCo", {"period": 3}), only=since("0.1.0")),
+    "exact-waves": Program({}, ("AllReduce", {"overlap_forward": True}), scheduler=True, only=since("0.7.0")),
+    "exact-waves-accumulate-2": Program(
+        {"accumulate": 2}, ("AllReduce", {"overlap_forward": True}), only=since("0.7.0")
+    ),
     **under_asynchronous_rules(
         {
             "all-reduce": Program({}, ("AllReduce", {})),

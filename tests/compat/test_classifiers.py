@@ -1,4 +1,4 @@
-"""A classifier's run of 0.6.0 resumes on the same examples, with its own pixels and its one learning rate."""
+"""A release's run of a classifier resumes with its examples, pixels and learning rates, and its saved model scores."""
 
 import json
 import tarfile
@@ -9,19 +9,47 @@ import pytest
 from wavelet.jobs.data.image_files import FULL_DECODING
 from wavelet.jobs.reading_record import ReadingRecord
 
-from .classifiers import DATA, NUM_STEPS, SAVED_AT, losses_of
+from .classifiers import DATA, NUM_STEPS, SAVED_AT, losses_of, results_of
 from .conftest import ARCHIVES
 
 
-@pytest.mark.parametrize("kind", DATA)
-def test_a_run_that_is_resumed_twice_has_the_losses_of_the_release(kind, tmp_path, monkeypatch):
+@pytest.fixture
+def unpack(tmp_path, monkeypatch):
+    def unpack_here(version):
+        with tarfile.open(ARCHIVES / f"{version}-classifiers.tar.xz") as archive:
+            archive.extraction_filter = getattr(tarfile, "data_filter", None)
+            archive.extractall()
+
     monkeypatch.chdir(tmp_path)
-    with tarfile.open(ARCHIVES / "0.6.0-classifiers.tar.xz") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)
-        archive.extractall()
+    return unpack_here
+
+
+@pytest.mark.parametrize("kind", DATA)
+@pytest.mark.parametrize("version", ["0.6.0", "0.7.0"])
+def test_a_run_that_is_resumed_twice_has_the_losses_of_the_release(version, kind, unpack):
+    unpack(version)
     of_release = pytest.approx(json.loads(Path(kind, "losses.json").read_text())[SAVED_AT:], rel=1e-5)
 
     resume = f"--save {kind}/run --resume auto"
     assert losses_of(kind, SAVED_AT + 1, resume) + losses_of(kind, NUM_STEPS, f"{resume} --output out") == of_release
-    assert ReadingRecord.load("out").decoding == (FULL_DECODING if kind == "images" else None)
-    assert losses_of(kind, NUM_STEPS)[SAVED_AT:] != of_release  # a new run has other defaults
+    if version == "0.6.0":
+        assert ReadingRecord.load("out").decoding == (FULL_DECODING if kind == "images" else None)
+        assert losses_of(kind, NUM_STEPS)[SAVED_AT:] != of_release  # a new run has other defaults
+
+
+def assert_contains(found, wanted):
+    """A later release may add keys, and another processor may round otherwise."""
+    if isinstance(wanted, dict):
+        for key, value in wanted.items():
+            assert_contains(found[key], value)
+    elif isinstance(wanted, list):
+        for pair in zip(found, wanted, strict=True):
+            assert_contains(*pair)
+    else:
+        assert found == (pytest.approx(wanted, rel=1e-4) if isinstance(wanted, float) else wanted)
+
+
+@pytest.mark.parametrize("kind", DATA)
+def test_a_saved_model_holds_out_scores_and_predicts_as_in_the_release(kind, unpack):
+    unpack("0.7.0")
+    assert_contains(results_of(kind), json.loads(Path(kind, "results.json").read_text()))

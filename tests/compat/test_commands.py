@@ -49,7 +49,7 @@ def test_no_json_key_is_gone(recordings, command, tmp_path):
 
 
 @pytest.mark.distributed
-@pytest.mark.ci_cases("jobs", "doctor", "advise", "plan-ranks", "bench-paired", "bench-paper", "train-texts")
+@pytest.mark.ci_cases("jobs", "doctor", "advise", "plan-ranks", "bench-paired", "bench-paper", "*-texts")
 @pytest.mark.parametrize("command", json_keys.COMMANDS)
 def test_no_key_of_a_measurement_is_gone(recordings, command, forked_workers):
     recorded = {key for file in recordings.glob("*/keys.json") for key in read(file).get(command, ())}
@@ -59,7 +59,7 @@ def test_no_key_of_a_measurement_is_gone(recordings, command, forked_workers):
 
 def test_the_keys_of_every_released_command_are_recorded(release):
     recorded = {*programs.JSON_COMMANDS, *(arguments[0] for arguments in json_keys.COMMANDS.values())}
-    assert recorded >= read(release / "surface.json")["commands"].keys()
+    assert recorded | json_keys.WITHOUT_JSON >= read(release / "surface.json")["commands"].keys()
 
 
 @pytest.mark.parametrize("kind", [wavelet.Profile, wavelet.Plan])

@@ -35,7 +35,7 @@ def test_a_run_continues_with_the_schedules_and_checks_of_the_release(recorded, 
 
 
 @pytest.mark.parametrize("name", decisions.PROGRAMS)
-@pytest.mark.parametrize("version", ["0.4.0", "0.5.0", "0.6.0"])
+@pytest.mark.parametrize("version", ["0.4.0", "0.5.0", "0.6.0", "0.7.0"])
 def test_a_run_continues_from_the_verdicts_and_audits_of_a_release(version, name):
     state, expected = torch.load(Path(__file__).with_name("releases") / f"{version}-decisions.pt")[name]
     assert state["version"] == 8
@@ -45,8 +45,8 @@ def test_a_run_continues_from_the_verdicts_and_audits_of_a_release(version, name
 @pytest.mark.parametrize("name", fast_paths.PROGRAMS)
 @pytest.mark.parametrize("version", fast_paths.RELEASES)
 def test_a_run_continues_on_the_fast_path_of_a_release(recordings, version, name, monkeypatch):
-    # 0.6.0 tries idle kernels again only after 64 batches. An earlier try adds an audit, whatever the state holds.
-    monkeypatch.setattr("wavelet.waves.skipping.verdict.next_look", lambda tried_at: tried_at + 64)
+    if version == "0.6.0":  # it tries idle kernels again only after 64 batches, and an earlier try adds an audit
+        monkeypatch.setattr("wavelet.waves.skipping.verdict.next_look", lambda tried_at: tried_at + 64)
     state, expected_history, expected_weights = torch.load(recordings / version / "fast-paths" / f"{name}.pt")
     history, weights = fast_paths.resume(name, state)
     assert history == expected_history
