@@ -62,9 +62,9 @@ def test_a_torn_checkpoint_is_never_loaded(tear, tmp_path):
     fill(tmp_path, 10, 20, 30)
     tear(tmp_path / "step-00000030")
     checkpoints = wavelet.Checkpoints(tmp_path)
-    with pytest.warns(UserWarning, match=r"step-00000030 is damaged: it"):
+    with pytest.warns(UserWarning, match=r"step-00000030 is damaged: it.* Step 20 is used instead"):
         assert checkpoints.latest() == 20
-    with pytest.warns(UserWarning, match=r"step-00000030 is damaged: it"):
+    with pytest.warns(UserWarning, match=r"step-00000030 is damaged: it.* Step 20 is used instead"):
         loaded = checkpoints.load()
     assert (loaded.step, loaded.values["number"]) == (20, 20)
     assert torch.equal(loaded.values["tensor"], torch.full((100,), 20.0))
@@ -106,7 +106,8 @@ def test_where_none_can_be_read_nothing_begins(tmp_path):
     checkpoints = wavelet.Checkpoints(tmp_path)
     for call in (checkpoints.latest, checkpoints.load):
         with pytest.raises(
-            wavelet.CheckpointError, match=r"none can be read .* is damaged: its file .* start_over\(\)"
+            wavelet.CheckpointError,
+            match=r"none can be read \(step 10 is damaged: its file .*; step 20 is damaged: its file .* start_over\(\)",
         ):
             call()
     with pytest.raises(ValueError, match="holds checkpoints of another run"):
@@ -124,7 +125,7 @@ def test_contents_that_cannot_be_read(tmp_path):
     file = tmp_path / "step-00000020" / "__0_0.distcp"
     file.write_bytes(bytes(file.stat().st_size))
     checkpoints = wavelet.Checkpoints(tmp_path)
-    with pytest.warns(UserWarning, match=r"step-00000020 cannot be read .* Loading the previous checkpoint instead"):
+    with pytest.warns(UserWarning, match=r"step-00000020 cannot be read .* Loading step 10 instead"):
         assert checkpoints.load().values["number"] == 10
     with pytest.raises(wavelet.CheckpointError, match="step-00000020 cannot be read"):
         checkpoints.load(20)

@@ -148,7 +148,7 @@ class Checkpoints:
                 self._folder.unread.add(candidate)
                 if number == len(candidates) - 1:
                     raise
-                self._warn(f"{error} Loading the previous checkpoint instead.")
+                self._warn(f"{error} Loading step {candidates[number + 1]} instead.")
 
         def give() -> None:
             for name, part in parts.items():
@@ -208,15 +208,15 @@ class Checkpoints:
 
     def _intact_steps(self) -> list[int]:
         whole, torn = self._folder.split()
+        if torn and not whole:
+            flaws = "; ".join(f"step {step} is damaged: {flaw}" for step, flaw in torn.items())
+            raise CheckpointError(
+                f"{self._folder.path} holds checkpoints, and none can be read ({flaws}). Restore a backup, give "
+                "another folder, or replace them with start_over(), which is --force on the command line."
+            )
         for step, flaw in torn.items():
-            if not whole:
-                raise CheckpointError(
-                    f"{self._folder.path} holds checkpoints, and none can be read (step {step} is damaged: "
-                    f"{flaw}). Restore a backup, give another folder, or replace them with start_over(), which is "
-                    "--force on the command line."
-                )
             if step > whole[-1]:
-                self._warn(f"{self._folder.of(step)} is damaged: {flaw}. It is skipped.")
+                self._warn(f"{self._folder.of(step)} is damaged: {flaw}. Step {whole[-1]} is used instead.")
         return whole
 
     def _candidates(self, step: int | None) -> list[int]:

@@ -161,7 +161,8 @@ def test_a_torn_checkpoint_is_named_and_left_out(here, tmp_path):
     (tmp_path / "run" / "step-00000008" / ".metadata").unlink()
     code, printed = here("--steps", 8, "--save", "run", "--resume", "auto", "--json", "out.json")
     assert code == 0
-    assert set(printed.splitlines()) == {"wavelet: run/step-00000008 is damaged: it has no .metadata. It is skipped."}
+    warning = "wavelet: run/step-00000008 is damaged: it has no .metadata. Step 4 is used instead."
+    assert set(printed.splitlines()) == {warning}
     assert result(tmp_path, "out.json")["resumed_from"] == 4
     assert names(tmp_path / "run") == ["step-00000004", "step-00000008", "step-00000008.unreadable"]
 
@@ -247,7 +248,7 @@ def test_weights_that_cannot_be_read(here, tmp_path):
     data[200] ^= 1  # in the first tensor, a weight
     file.write_bytes(data)
     code, printed = here("--steps", 8, "--save", "run", "--resume", "auto", "--json", "out.json")
-    assert (code, "Loading the previous checkpoint instead" in printed) == (0, True), printed
+    assert (code, "Loading step 4 instead" in printed) == (0, True), printed
     assert result(tmp_path, "out.json")["resumed_from"] == 4
 
 
