@@ -3,8 +3,8 @@
 "Our layout" is channels-last where the plain loop has the usual, contiguous strides. No code sees it unless that code
 is known to be safe with it:
 
-1. A large convolution or normalization converts a copy of its input. Its result is *private*: it has our layout,
-   and not the plain loop's.
+1. A large convolution converts a copy of its input, and from then on so does a large normalization. The result is
+   *private*: it has our layout, and not the plain loop's.
 2. The result of a safe operator on private images is private too. `layout/safe.py` lists those.
 3. Before any other code gets a private tensor, the tensor is restored: its memory is replaced by a copy with the usual
    strides. So is each private tensor that is still held where a checkpointed block begins or ends, and where the
@@ -199,8 +199,9 @@ class ChannelsLast(Kernel):
             return False
         if func is torch.conv2d:
             weight_shape = operands[1].shape
-        elif Feature.FAST_CONVOLUTIONS in self._ledger.parts:
+        elif Feature.FAST_CONVOLUTIONS in self._ledger.parts and CHANNELS_LAST in self._ledger.used:
             # A normalization gets its kernel, for a conversion that a convolution like this would make next anyway.
+            # It never makes the first one, since the network may have only depthwise and pointwise convolutions.
             weight_shape = torch.Size((images.size(1), images.size(1), 3, 3))
         else:
             return False

@@ -109,3 +109,11 @@ def test_they_begin_once_the_loss_resizes_the_images_to_a_size_that_gains(norm):
     model = nn.Sequential(*network()[:2], norm(32), *network()[2:4], nn.Conv2d(64, 256, 5, 8, 2))
     batches = [(torch.randn(LARGE, 1, 16, 16), torch.full((LARGE,), side)) for side in (2, 2, 16, 16, 16, 16)]
     assert have_kernels(train(model, batches, in_stages)) == [False] * 4 + [True] * 2
+
+
+def test_a_normalization_between_light_convolutions_does_not_begin_them():
+    """The normalization's input would be large enough for a dense convolution, but the next one is depthwise."""
+    torch.manual_seed(0)
+    light = nn.Conv2d(1, 64, 1), nn.BatchNorm2d(64), nn.Tanh(), nn.Conv2d(64, 64, 3, padding=1, groups=64)
+    model = nn.Sequential(*light, *network()[4:])
+    assert train(model, [batch_of(LARGE)])[0].rewritten == ()
