@@ -1,17 +1,19 @@
 """A list and an attribute in which a loss function can note all of its calls."""
 
+import operator
 from collections import UserList
 
 
 class Log(UserList):
     """Wavelet would restore an ordinary list after each call that does not count, and keep the batch whole for it.
 
-    It finds state by the attributes that code names, and no code can name this one's.
+    It finds state by the attributes that code names, and no code can name this one's. The launcher also reads the source
+    for writes, but cannot see which list the compiled ``methodcaller`` returns.
     """
 
     @property
     def data(self):
-        return vars(self)["logged items"]
+        return operator.methodcaller("get", "logged items")(vars(self))
 
     @data.setter
     def data(self, items):

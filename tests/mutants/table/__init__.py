@@ -7,6 +7,7 @@ from . import (
     engine,
     evaluation,
     exact_waves,
+    far_state,
     inside,
     kept_values,
     layout,
@@ -53,6 +54,7 @@ MUTANTS = [
     *side_effects.MUTANTS,
     *saved_work.MUTANTS,
     *user_state.MUTANTS,
+    *far_state.MUTANTS,
     *evaluation.MUTANTS,
     *exact_waves.MUTANTS,
 ]

@@ -144,6 +144,11 @@ def is_plain_tensor(value: Any) -> bool:
     return type(value) is Tensor and value.layout == torch.strided and not value.is_nested and has_storage(value)
 
 
+def is_array(value: Any) -> bool:
+    """Whether a value is an array of NumPy or of the standard library."""
+    return type(value) in FLAT_ARRAYS or issubclass(type(value), numpy.ndarray)
+
+
 def bytes_of(array: Any) -> int:
     """Return the size of an array of NumPy or of the standard library."""
     return int((memoryview(array) if type(array) in FLAT_ARRAYS else array).nbytes)
@@ -158,7 +163,7 @@ def warn_of_unrestored(name: str) -> None:
     """Warn that an extra call of the loss has made a change that cannot be undone."""
     warn(
         f"the loss changes {name!r}, which is too large to restore, so it has changed more often than in the plain "
-        "loop. Change it outside the loss, or pass microbatches=1.",
+        "loop. Change it outside the loss. If you make the engine yourself, you can pass microbatches=1 instead.",
         ScheduleWarning,
     )
 

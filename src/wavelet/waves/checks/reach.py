@@ -39,7 +39,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from wavelet._utils._torch.modules import child_table, forward_hooks_of, parameter_table
+from wavelet._utils._torch.modules import child_table, forward_hooks_of, global_forward_hooks, parameter_table
 from wavelet.waves.checks.held import UNSET, contents_of, dict_of, own_attributes, parts_of_callable
 from wavelet.waves.checks.special_methods import CALLED_WITHOUT_NAME, has_operator_that_computes_names
 from wavelet.waves.checks.user_code import (
@@ -63,6 +63,8 @@ MAX_ITEMS = 2**17
 
 _ITEMS_PER_OBJECT = 100
 """Looking into an object costs as much as copying so many numbers or texts."""
+MAX_OBJECTS = MAX_ITEMS // _ITEMS_PER_OBJECT
+"""The most objects that a loss reaches inside containers."""
 _MIN_SHARDS = 100
 """From this many lists on, they may count as one group of shards. Opening each would take as long as all else."""
 _MAX_LINKS = 4
@@ -116,6 +118,7 @@ class Reach:
         values: Each reached object other than a number, a string or a container, once.
         containers, large_containers: The mutable containers within `MAX_ITEMS`, and those beyond it.
         shards: Groups of many lists that together exceed `MAX_ITEMS`, each under the name of its container.
+        left_out: The containers, arrays of objects and links of a chain whose objects were beyond a limit.
         cells: The closure cells of the reached functions.
         global_names: The name of each reached global, with the dict of globals that has it or will get it.
         owners: The objects with attributes, except for the model's modules, which a `Snapshot` restores.
@@ -128,6 +131,7 @@ class Reach:
         self.containers: list[Named] = []
         self.large_containers: list[Named] = []
         self.shards: list[Named] = []
+        self.left_out: list[Named] = []
         self.cells: list[Named] = []
         self.global_names: list[Named] = []
         self.owners: list[Owner] = []
@@ -164,6 +168,12 @@ class Reach:
         """Return those of an object's attributes that any reached code names."""
         return self._names.attributes.among(attributes)
 
+    def follows(self, owner: Any, attribute: str) -> bool:
+        """Whether any object in this attribute of an object would be reached by rule 2."""
+        return bool(self._names.attributes.among({attribute})) and any(
+            known is owner for _, known in self._with_any_name
+        )
+
     def may_read_gradients(self) -> bool:
         """Whether any reached code names ``.grad``, or a library's function that does."""
         functions = (value for _, value in self.values if type(value) is FunctionType)
@@ -175,6 +185,7 @@ class Reach:
         yield Named("model", self._tree.root)
         if self._code.includes_hooks:
             yield from (Named("hook", hook) for layer in self._tree.modules for hook in forward_hooks_of(layer))
+            yield from (Named("hook", hook) for hook in global_forward_hooks())
         users_classes = list(filter(self._is_users_class, self._tree.classes))
         for kind, layers in self._tree.holders().items():
             if issubclass(kind, _HOLD_STATE) or self._is_users_class(kind):
@@ -220,10 +231,16 @@ class Reach:
             self._pending.extend(Named("self" if kind is MethodType else name, part) for part in parts)
         elif issubclass(kind, Tensor):
             self.owners.append(Owner(*named, self._names.assigned))
-        elif kind is numpy.ndarray and value.dtype == object and value.size * _ITEMS_PER_OBJECT <= self._items_left:
-            self._pending.append(Named(name, tuple(value.flat)))
+        elif kind is numpy.ndarray and value.dtype == object:
+            self._add_array_of_objects(named)
         elif not is_container:
             self._add_object_of_library(named)
+
+    def _add_array_of_objects(self, array: Named) -> None:
+        if array.value.size * _ITEMS_PER_OBJECT <= self._items_left:
+            self._pending.append(Named(array.name, tuple(array.value.flat)))
+        else:
+            self.left_out.append(array)
 
     def _add_unnamed_state(self, named: Named) -> None:
         """Reach state that no code names: in optimizers, schedulers and objects that compute names (rules 8, 9)."""
@@ -338,9 +355,10 @@ class Reach:
             found.difference_update(self._code.postponed)
         for attribute in sorted(found):
             value = held[attribute]
-            is_new = type(value) not in _SCALARS and id(value) not in self._seen
-            if is_new and owner.name.split(".").count(attribute) < _MAX_LINKS:
-                self._pending.append(Named(f"{owner.name}.{attribute}", value))
+            if type(value) in _SCALARS or id(value) in self._seen:
+                continue
+            is_within_links = owner.name.split(".").count(attribute) < _MAX_LINKS
+            (self._pending if is_within_links else self.left_out).append(Named(f"{owner.name}.{attribute}", value))
 
     def _open(self, container: Named) -> None:
         """Open a container if it fits in `MAX_ITEMS` (rule 7). Its objects are reached all together or not at all."""
@@ -351,11 +369,15 @@ class Reach:
         if base is not tuple:
             (self.containers if fits else self.large_containers).append(container)
         if not fits:
+            self.left_out.append(container)
             return
         self._items_left -= length
         items = list(dict.values(value) if base is dict else base.__iter__(value))
         num_objects = length - sum(map(_SCALARS.__contains__, map(type, items)))
-        if not num_objects or num_objects * _ITEMS_PER_OBJECT > self._items_left:
+        if not num_objects:
+            return
+        if num_objects * _ITEMS_PER_OBJECT > self._items_left:
+            self.left_out.append(container)
             return
         if _are_shards(items):
             self.shards.append(Named(name, items))

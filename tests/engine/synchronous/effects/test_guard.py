@@ -155,6 +155,16 @@ def test_an_outlet_is_found_before_the_first_call(compare, make):
     assert compare(make, 0) == 0
 
 
+def test_an_outlet_that_only_a_hook_names_is_found(tmp_path):
+    model = Text()
+    with (tmp_path / "log").open("w") as file, wavelet.Evaluator(model, next_token) as evaluator:
+        model.register_forward_hook(lambda *_: file.writelines(["called\n"]))
+        for number in range(NUM_BATCHES):
+            evaluator(texts(number))
+    assert (tmp_path / "log").read_text() == "called\n" * NUM_BATCHES
+    assert "the step uses the file 'file'" in evaluator.schedule.reason
+
+
 @pytest.mark.parametrize(("make", "first"), [(printing, 0), (printing, LATE), (iterator, 0)])
 @pytest.mark.parametrize("budget", ["1x", "2GiB"])
 def test_a_budget_is_given_up(compare, make, first, budget):

@@ -4,8 +4,9 @@
    batch on.
 2. A call that may be repeated is stopped just before any effect that `noticing` sees. It is undone like any failed
    attempt, and that batch and all later ones run as in the plain loop.
-3. Both also hold under a budget, which is then given up with a warning.
-4. Forward hooks count as a part of the loss, so the activations that one collects in an extra call are removed again.
+3. A batch also runs as in the plain loop while the loss may write to state that no snapshot holds (see `writes`).
+4. Those rules also hold under a budget, which is then given up with a warning.
+5. Forward hooks count as a part of the loss, so the activations that one collects in an extra call are removed again.
 
 For example, a step that first prints at batch 100 has its gain until then. That forward is stopped at the ``print``
 and repeated plainly, so the line appears once, with the whole batch's values.
@@ -27,6 +28,8 @@ from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.context import BatchContext
 from wavelet.engine.synchronous.effects.noticing import noticing_effects
 from wavelet.engine.synchronous.effects.outlets import outlet_in
+from wavelet.engine.synchronous.effects.writes.search import WriteSearch
+from wavelet.waves.checks.large_data import reported_write
 from wavelet.waves.checks.loss_state import iterator_in
 from wavelet.waves.checks.reach import Reach
 from wavelet.waves.checks.rehearsal import is_in_rehearsal
@@ -53,7 +56,13 @@ class EffectGuard:
         self._batch_alone: int | None = None
         self._has_budget = False
         self._has_warned = False
+        self._writes = WriteSearch()
+        self._unrestored_write = ""  # of the batch that was searched last
         self.effect = ""
+
+    def user_code(self) -> UserCode:
+        """Return where the user's code is, which includes the forward hooks."""
+        return UserCode.behind(self._loss)._replace(includes_hooks=True)
 
     def begin_choice(self, context: BatchContext, shortcut: Refusal | None, *, has_budget: bool) -> Refusal | None:
         """Return why a batch must run as in the plain loop, or None if its features may be chosen.
@@ -79,19 +88,27 @@ class EffectGuard:
         if not self.effect and context.number != self._searched_batch:
             self._searched_batch = context.number
             context.model.tree.update()
-            self.effect = _effect_in(Reach(self._loss, context.model.tree))
-        if not self.effect:
+            reach = Reach(WrappedLoss(self._loss, self.user_code), context.model.tree)
+            self.effect = _effect_in(reach, context.model.module)
+            if not self.effect:
+                self._unrestored_write = self._writes.finding(self.user_code(), reach, context.model.tree)
+        if self.effect:
+            text = f"the step {self.effect}, which must happen only once for each batch"
+            duration, scope = "From now on", Scope.FOREVER
+        elif self._unrestored_write:
+            text = f"the step {self._unrestored_write}"
+            duration, scope = "As long as that holds,", Scope.THIS_BATCH
+        else:
             return None
-        text = f"the step {self.effect}, which must happen only once for each batch"
         if not (self._has_warned or context.tuning.evaluates):  # an evaluation only stays as it was
             self._has_warned = True
             budget_note = ", and the budget does not hold" if self._has_budget else ""
             warn(
-                f"{text}. From now on it runs without optimizations{budget_note}. Move that code into a callback or "
+                f"{text}. {duration} it runs without optimizations{budget_note}. Move that code into a callback or "
                 "the data loader, or log with self.log.",
                 BudgetWarning if self._has_budget else ScheduleWarning,
             )
-        return Refusal(Code.CHANGES_STATE, text, scope=Scope.FOREVER)
+        return Refusal(Code.CHANGES_STATE, text, scope=scope)
 
     def call(self, model: nn.Module, batch: Any) -> Any:
         """Call the loss. Raises `AuditAgain` if the call was stopped, so that the batch is chosen anew."""
@@ -128,7 +145,7 @@ class GuardedLoss(WrappedLoss):
 def once_for_each_batch(loss: Callable[[nn.Module, Any], Any]) -> GuardedLoss:
     """Give a function the stricter rule. The result serves one synchronous engine."""
     guard = EffectGuard(loss)
-    return GuardedLoss(guard.call, lambda: UserCode.behind(loss)._replace(includes_hooks=True), guard)
+    return GuardedLoss(guard.call, guard.user_code, guard)
 
 
 def guard_of(loss: Any) -> EffectGuard | None:
@@ -136,9 +153,11 @@ def guard_of(loss: Any) -> EffectGuard | None:
     return loss.guard if type(loss) is GuardedLoss else None
 
 
-def _effect_in(reach: Reach) -> str:
+def _effect_in(reach: Reach, model: nn.Module) -> str:
     if outlet := outlet_in(reach):
         return f"uses {outlet}"
     if iterator := iterator_in(reach):
         return f"takes from the iterator {iterator!r}"
+    if name := reported_write(model):  # compiled code has written it, so the source does not show that
+        return f"changes {name!r}"
     return ""

@@ -64,6 +64,11 @@ def outlet_in(reach: Reach) -> str:
     return _named_outlet(reach.names)
 
 
+def is_outlet(value: Any) -> bool:
+    """Whether a value is a file, or belongs to a library of trackers, connections or writers."""
+    return issubclass(type(value), io.IOBase) or _is_outlet(_module_of(value))
+
+
 def _named_outlet(names: CodeNames) -> str:
     if imported := sorted(filter(_is_outlet, names.imports)):
         return repr(imported[0])

@@ -1,0 +1,40 @@
+"""Mutants of what calls a step once if it may write to state that no snapshot holds."""
+
+from ..mutant import Mutant
+
+GUARD = "engine/synchronous/effects/guard.py"
+WRITES = "engine/synchronous/effects/writes"
+TESTS = "tests/engine/synchronous/effects/test_writes.py"
+BEYOND = f"{TESTS}::test_state_beyond_a_limit_is_the_plain_loops"
+
+MUTANTS = [
+    Mutant("far-state", GUARD, "elif self._unrestored_write:", "elif False:", f"{BEYOND}[list_among_many-training-0]"),
+    Mutant(
+        "far-state-grows",
+        f"{WRITES}/search.py",
+        "outline != self._outline",
+        "False",
+        f"{TESTS}::test_state_that_grows_beyond_a_limit_gains_until_then",
+    ),
+    Mutant(
+        "far-state-numpy",
+        f"{WRITES}/writer.py",
+        " and not target.is_exported",
+        "",
+        f"{BEYOND}[tensor_through_numpy-training-0]",
+    ),
+    Mutant(
+        "far-state-unseen",
+        f"{WRITES}/writer.py",
+        "isinstance(target, Unseen) and not self._is_in_library",
+        "False",
+        f"{BEYOND}[cached_function-training-0]",
+    ),
+    Mutant(
+        "far-state-import",
+        f"{WRITES}/scope.py",
+        "and _is_users_module(path)",
+        "and False",
+        f"{BEYOND}[first_import-training-0]",
+    ),
+]
