@@ -1,7 +1,7 @@
 """Run many programs: ``python -m tests.programs FIRST_SEED END_SEED [FRONT_END ...]``.
 
 Each program runs through all front ends that are named. Without any, the programs take the four in turn. The name
-``evaluation`` runs them through `wavelet.Evaluator`.
+``evaluation`` runs them through `wavelet.Evaluator`, and ``launcher`` through an unedited Trainer or Lightning.
 """
 
 import gc

@@ -11,6 +11,8 @@ import tempfile
 import torch
 
 import wavelet
+from wavelet.integrations.launcher.patch import ScriptPatch
+from wavelet.integrations.summary import SUMMARY
 
 
 def _split(result):
@@ -48,13 +50,15 @@ def own_loop(side, options):
     return logs, schedules
 
 
-def trainer(side, options):
+def trainer(side, options, *, is_launched=False):
     import transformers
 
     from tests.integrations.compare import ARGUMENTS, reset_accelerate
     from wavelet.integrations.transformers import WaveletTrainer
 
-    class Trainer(transformers.Trainer if options is None else WaveletTrainer):
+    is_edited = options is not None and not is_launched
+
+    class Trainer(WaveletTrainer if is_edited else transformers.Trainer):
         def compute_loss(self, model, inputs, **_):
             loss, logged = _split(self.objective(model, inputs))
             if logged:
@@ -84,7 +88,7 @@ def trainer(side, options):
             data_collator=lambda _: next(batches),
             optimizers=(side.optimizer, None),
             callbacks=[Watches()],
-            **({} if options is None else {"wavelet_options": options}),
+            **({"wavelet_options": options} if is_edited else {}),
         )
         made.objective = side.loss
         try:
@@ -97,7 +101,7 @@ def trainer(side, options):
     return logs, schedules
 
 
-def lightning(side, options, metric=None):
+def lightning(side, options, metric=None, *, is_launched=False):
     from lightning import pytorch
     from torchmetrics import MeanMetric
 
@@ -135,7 +139,7 @@ def lightning(side, options, metric=None):
     logs, schedules = [], []
     made = pytorch.Trainer(
         accelerator="cpu",
-        strategy="auto" if options is None else WaveletStrategy(**options),
+        strategy="auto" if options is None or is_launched else WaveletStrategy(**options),
         max_epochs=1,
         accumulate_grad_batches=side.program.accumulate,
         callbacks=[Watches()],
@@ -176,9 +180,27 @@ def accelerate(side, options):
     return logs, schedules
 
 
-FRONT_ENDS = {function.__name__: function for function in (own_loop, trainer, lightning, accelerate)}
+def launched(tool, side, options):
+    """Train as a script that does not know of Wavelet. The patch is the launcher's, but takes all of the options."""
+    if options is None:
+        return tool(side, None)
+    try:
+        with ScriptPatch(options):
+            return tool(side, options, is_launched=True)
+    finally:
+        with contextlib.redirect_stderr(io.StringIO()):
+            SUMMARY.report()  # which forgets the counts
+
+
+def launcher(side, options):
+    """Consecutive seeds take Lightning and the Trainer in turn."""
+    return launched(trainer if side.program.seed % 2 else lightning, side, options)
+
+
+EDITED = {function.__name__: function for function in (own_loop, trainer, lightning, accelerate)}
+FRONT_ENDS = {**EDITED, "launcher": launcher}
 
 
 def front_end_of(seed):
     """Consecutive seeds take the four in turn."""
-    return list(FRONT_ENDS)[seed % len(FRONT_ENDS)]
+    return list(EDITED)[seed % len(EDITED)]

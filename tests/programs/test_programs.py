@@ -28,7 +28,7 @@ def test_so_it_is_in_programs_that_version_0_4_0_gets_wrong(front_end, seed, lar
     assert_most_are_fast([compare_through(front_end, seed)])
 
 
-@pytest.mark.parametrize("front_end", ["trainer", "lightning", "accelerate", "evaluation"])
+@pytest.mark.parametrize("front_end", ["trainer", "lightning", "accelerate", "evaluation", "launcher"])
 def test_so_it_is_through_each_tool(front_end, large_models, every_nth):
     assert_most_are_fast([compare_through(front_end, seed) for seed in every_nth(3, range(1, 37))])
 
