@@ -1,26 +1,90 @@
-"""Keeps Ctrl-C from interrupting a short piece of work that must not be left half done."""
+"""Keeps signal handlers, which Python runs between any two instructions, away from work that is half done."""
 
 from __future__ import annotations
 
+import os
 import signal
+import sys
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from types import FrameType
+from typing import Any
+
+Handler = Callable[[int, FrameType | None], Any]
+SIGNAL_CORE: Any = vars(signal)["_signal"]
+"""The module to which ``signal.signal`` and ``signal.getsignal`` pass each call, however a script has imported them."""
+_NUMBERS = sorted(map(int, signal.valid_signals()))
+
+
+def python_handlers() -> dict[int, Handler]:
+    """Return the Python handlers that can interrupt this thread, by their signals. Only the main thread has any."""
+    if not is_main_thread():
+        return {}
+    handlers = zip(_NUMBERS, map(SIGNAL_CORE.getsignal, _NUMBERS), strict=True)
+    return {number: handler for number, handler in handlers if callable(handler)}
+
+
+def is_main_thread() -> bool:
+    """Whether this is the thread on which Python runs signal handlers."""
+    return threading.current_thread() is threading.main_thread()
+
+
+class WaitingHandlers:
+    """The handlers whose signals have arrived, in that order.
+
+    Attributes:
+        must_wait: Whether a handler is to wait. If not, it runs as its signal arrives.
+    """
+
+    def __init__(self) -> None:
+        self._calls: list[tuple[Handler, int]] = []
+        self._process = os.getpid()
+        self.must_wait = True
+
+    def stand_in_for(self, handler: Handler) -> Handler:
+        """Return what to install in place of a handler."""
+        return partial(self._on_signal, handler)
+
+    def run(self) -> None:
+        """Run the handlers that have waited. If one raises, the others still run."""
+        if not self._calls:
+            return
+        calls, self._calls = self._calls, []
+        with ExitStack() as stack:
+            for handler, number in reversed(calls):
+                stack.callback(handler, number, sys._getframe())  # the interrupted frame would have held its tensors
+
+    def end(self) -> None:
+        """Run the handlers that have waited, and let no further one wait."""
+        self.must_wait = False
+        self.run()
+
+    def _on_signal(self, handler: Handler, number: int, frame: FrameType | None) -> None:
+        is_forked = os.getpid() != self._process  # such a process never gets to the end of the wait
+        if self.must_wait and not is_forked:
+            self._postpone(handler, number, frame)
+        else:
+            handler(number, frame)
+
+    def _postpone(self, handler: Handler, number: int, frame: FrameType | None) -> None:
+        self._calls.append((handler, number))
 
 
 @contextmanager
 def interrupts_later() -> Iterator[None]:
-    """Defer Ctrl-C until the block ends. The block must be short and must not wait."""
-    before = signal.getsignal(signal.SIGINT)
-    if threading.current_thread() is not threading.main_thread() or not callable(before):
-        yield
-        return
-    seen: list[tuple[int, FrameType | None]] = []
-    signal.signal(signal.SIGINT, lambda number, frame: seen.append((number, frame)))
+    """Defer Ctrl-C and all other signal handlers until the block ends. The block must be short."""
+    waiting, handlers = WaitingHandlers(), python_handlers()
+    stand_ins = {number: waiting.stand_in_for(handler) for number, handler in handlers.items()}
     try:
+        for number, stand_in in stand_ins.items():
+            SIGNAL_CORE.signal(number, stand_in)
         yield
     finally:
-        signal.signal(signal.SIGINT, before)
-        if seen:
-            before(*seen[0])
+        try:
+            for number, stand_in in stand_ins.items():
+                if SIGNAL_CORE.getsignal(number) is stand_in:  # or the block has installed another handler
+                    SIGNAL_CORE.signal(number, handlers[number])
+        finally:
+            waiting.end()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from typing import Any, NamedTuple
 
 import torch
@@ -185,7 +185,8 @@ class ToolGradient:
         ]
         self._calls = dict(enumerate(calls, start=self.engine.runtime.batch_number))
         try:
-            yield calls
+            with self.guard.signals.deferring() if self.guard else nullcontext():
+                yield calls
         finally:
             self._calls = {}
 

@@ -29,6 +29,7 @@ from wavelet.engine.synchronous.choosing.chooser import Chooser
 from wavelet.engine.synchronous.choosing.listing import Listing, described
 from wavelet.engine.synchronous.choosing.released import ReleasedSplit
 from wavelet.engine.synchronous.context import BatchContext
+from wavelet.engine.synchronous.effects.signals import HandlersOverdue
 from wavelet.engine.synchronous.model import Model
 from wavelet.engine.synchronous.ranks.peers import Peers
 from wavelet.exchange import Exchange
@@ -288,6 +289,8 @@ class Runner:
                         attempt.verify()
                         attempt.commit()
                 return choice, attempt
+            except HandlersOverdue as overdue:
+                overdue.run_handlers()
             except Exception as error:
                 if not recovery.prepare_retry(error, attempt):
                     raise

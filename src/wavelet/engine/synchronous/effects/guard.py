@@ -27,6 +27,7 @@ from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.context import BatchContext
 from wavelet.engine.synchronous.effects.noticing import noticing_effects
 from wavelet.engine.synchronous.effects.outlets import outlet_in
+from wavelet.engine.synchronous.effects.signals import SignalGuard
 from wavelet.waves.checks.loss_state import iterator_in
 from wavelet.waves.checks.reach import Reach
 from wavelet.waves.checks.rehearsal import is_in_rehearsal
@@ -43,6 +44,7 @@ class EffectGuard:
 
     Attributes:
         effect: What the loss has been found to do, such as "prints". It is empty until then.
+        signals: Keeps signal handlers out of the calls that may be repeated. A front end enters its ``deferring``.
     """
 
     def __init__(self, loss: Callable[[nn.Module, Any], Any]) -> None:
@@ -54,6 +56,7 @@ class EffectGuard:
         self._has_budget = False
         self._has_warned = False
         self.effect = ""
+        self.signals = SignalGuard()
 
     def begin_choice(self, context: BatchContext, shortcut: Refusal | None, *, has_budget: bool) -> Refusal | None:
         """Return why a batch must run as in the plain loop, or None if its features may be chosen.
@@ -96,11 +99,12 @@ class EffectGuard:
     def call(self, model: nn.Module, batch: Any) -> Any:
         """Call the loss. Raises `AuditAgain` if the call was stopped, so that the batch is chosen anew."""
         if not (self._may_be_repeated or is_in_rehearsal()):
-            return delegate(self._loss, model, batch)
+            with self.signals.around_call(may_be_undone=False):
+                return delegate(self._loss, model, batch)
         self._leave_if_stopped()
         self._is_stopping = True
         try:
-            with noticing_effects(self.notice, sys._getframe()):
+            with self.signals.around_call(may_be_undone=True), noticing_effects(self.notice, sys._getframe()):
                 return delegate(self._loss, model, batch)
         finally:
             self._is_stopping = False

@@ -11,6 +11,7 @@ import http.client
 import logging
 import os
 import queue
+import signal
 import socket
 import sys
 import threading
@@ -37,6 +38,8 @@ _METHODS = (
     (socket.socket, "sendall", _SENDS),
     (http.client.HTTPConnection, "putrequest", _SENDS),  # stopping it any later would leave the connection busy
     (queue.Queue, "put", "puts an item into a queue"),  # as do loggers that send from a thread of their own
+    # A step that limits its own time expects the handler to raise inside it, where no handler runs (see `signals`).
+    *((signal, name, "sets a timer for a signal") for name in ("alarm", "setitimer") if hasattr(signal, name)),
 )
 _WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT
 _HOUSEKEEPING = (
@@ -77,6 +80,17 @@ def noticing_effects(notice: Callable[[str], None], caller: FrameType) -> Iterat
                 _wrappers.close()
 
 
+def is_in_repeatable_call() -> bool:
+    """Whether this thread is inside `noticing_effects`."""
+    return threading.get_ident() in _listeners
+
+
+def is_code_of_loss(frame: FrameType | None) -> bool:
+    """Whether a frame of this thread works for a loss whose effects are noticed, so that it may be stopped."""
+    listener = _listeners.get(threading.get_ident())
+    return listener is not None and _is_effect_of_loss(frame, listener.outermost)
+
+
 @functools.cache
 def _add_audit_hook() -> None:
     """Python cannot remove it again, so a process gets it only when it is first needed."""
@@ -102,7 +116,7 @@ def _wrap_methods() -> None:
             _wrappers.enter_context(replaced_attributes(stream, write=_announcing(stream.write, "prints")))
 
 
-def _replace_method(kind: type, name: str, method: Callable[..., Any]) -> None:
+def _replace_method(kind: object, name: str, method: Callable[..., Any]) -> None:
     if name in vars(kind):
         _wrappers.callback(setattr, kind, name, vars(kind)[name])
     else:
@@ -137,14 +151,13 @@ def _let_pass(function: Callable[..., None], *args: Any) -> None:
 
 def _announce(effect: str) -> None:
     listener = _listeners.get(threading.get_ident())
-    if listener is not None and _is_effect_of_loss(listener.outermost):
+    if listener is not None and _is_effect_of_loss(sys._getframe(), listener.outermost):
         listener.notice(effect)
 
 
-def _is_effect_of_loss(outermost: FrameType) -> bool:
-    """Whether the running code is neither housekeeping nor Wavelet's own, such as the build of a kernel."""
+def _is_effect_of_loss(frame: FrameType | None, outermost: FrameType) -> bool:
+    """Whether a frame's code is neither housekeeping nor Wavelet's own, such as the build of a kernel."""
     author = ""
-    frame: FrameType | None = sys._getframe()
     while frame is not None and frame is not outermost:
         module, code = str(frame.f_globals.get("__name__")), frame.f_code
         is_finalizer = code.co_name == "__del__" or module == "weakref"  # the garbage collector runs these anywhere

@@ -22,6 +22,7 @@ from wavelet.devices import Cpu, Device, make_streams
 from wavelet.engine.synchronous.attempts.shares import GradientRequest, Shares
 from wavelet.engine.synchronous.choosing.choice import MAX_KINDS, BatchChoice
 from wavelet.engine.synchronous.context import BatchContext
+from wavelet.engine.synchronous.effects.signals import HandlersOverdue
 from wavelet.engine.synchronous.overlap.audit import audit_pair, measure_cost
 from wavelet.engine.synchronous.overlap.batches import ChosenBatch, OverlappedBatches
 from wavelet.engine.synchronous.ranks.peers import Peers
@@ -167,6 +168,9 @@ class Overlapper:
             if len(chosen) > 1 and verdict.audits.is_due:
                 self._audit(verdict, chosen[:2], first)
             return self._run_chosen(verdict, chosen, described, first) if chosen else []
+        except HandlersOverdue as overdue:
+            overdue.run_handlers()
+            return []
         except (NoProgressError, WaveletWarning):  # the user may have made warnings errors
             raise
         except Exception as error:
