@@ -19,7 +19,7 @@ from wavelet.engine.common.runtime import OneCall
 from wavelet.engine.optimizers import together
 from wavelet.engine.synchronous.attempts.shares import GradientRequest
 from wavelet.engine.synchronous.context import BatchContext
-from wavelet.engine.synchronous.effects.guard import EffectGuard, once_for_each_batch
+from wavelet.engine.synchronous.effects.guard import once_for_each_batch
 from wavelet.engine.synchronous.evaluation.chooser import NOT_ON_CPU, EvaluationChooser
 from wavelet.engine.synchronous.evaluation.results import comparable_values, with_ordinary_tensors
 from wavelet.engine.synchronous.model import Model
@@ -56,10 +56,8 @@ class EvaluationRuntime:
 
     Attributes:
         schedule: How the last batch ran, and why.
-        guard: Keeps the function's effects, such as a printed line, from repeating. It exists once the function runs.
+        guard: Keeps the function's effects, such as a printed line, from repeating.
     """
-
-    guard: EffectGuard
 
     def __init__(self, module: nn.Module, tuning: Tuning) -> None:
         self.module = module
@@ -70,6 +68,8 @@ class EvaluationRuntime:
         self._code = UserCode(None)
         self._result: Any = None  # of the last attempt that may count
         self._num_batches = 0
+        self._guarded = once_for_each_batch(WrappedLoss(self._attempt, lambda: self._code))
+        self.guard = self._guarded.guard
         self.schedule = Schedule("undecided")
 
     def run(self, batch: Any, function: Callable[[Any], Any], code: UserCode, plain: Callable[[], Any]) -> Any:
@@ -87,7 +87,7 @@ class EvaluationRuntime:
             self._num_batches += 1
             self.schedule = Schedule("serial", reason=refusal.text)
             return plain()
-        with self._calls:
+        with self.guard.signals.deferring(), self._calls:
             self._function, self._code = function, code
             try:
                 if self._offer(batch):
@@ -126,9 +126,7 @@ class EvaluationRuntime:
         return has_counted
 
     def _make_runner(self) -> Runner:
-        function = once_for_each_batch(WrappedLoss(self._attempt, lambda: self._code))
-        self.guard = function.guard
-        options, no_optimizer = _options_for(function, self._tuning), together(None)
+        options, no_optimizer = _options_for(self._guarded, self._tuning), together(None)
         model = Model(self.module, no_optimizer, compile=False, trains=False)
         return _EvaluationRunner(model, no_optimizer, make_own_device(model.device), Exchange(), options, waves=1)
 
