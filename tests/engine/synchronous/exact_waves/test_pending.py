@@ -308,6 +308,38 @@ def test_ctrl_c_leaves_the_whole_update_applied_once():
     ranks.run_all(interrupt, 2, [(*place, in_step) for place in places for in_step in (False, True)])
 
 
+def look_from_a_handler(rank, size, owner, method):
+    """The handler comes in the middle of each call of a method, and finds one number of updates for all weights."""
+    wanted, scenario, original = weights_after(rank, 4), WithoutOptimizations(rank), getattr(owner, method)
+    seen, is_looking = [], False
+
+    def interrupted(*arguments):
+        if not is_looking:
+            signal.raise_signal(signal.SIGTERM)
+        return original(*arguments)
+
+    def look(*_):
+        nonlocal is_looking
+        is_looking = True
+        assert all(weight.isfinite().all() for weight in scenario.model.state_dict().values())
+        seen.append({int(state["step"]) for state in scenario.optimizer.state.values()})
+        is_looking = False
+
+    signal.signal(signal.SIGTERM, look)
+    with scenario.engine() as engine:
+        train(scenario, engine, range(2))
+        with mock.patch.object(owner, method, interrupted):
+            train(scenario, engine, range(2, 4))
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    assert seen
+    assert all(len(counts) == 1 for counts in seen)
+    assert_same(scenario.weights, wanted)
+
+
+def test_a_signal_handler_sees_whole_updates_and_repeats_none():
+    ranks.run_all(look_from_a_handler, 2, [(PartialStep, "run"), (Transfer, "wait")])
+
+
 def die_before_the_all_gather(rank, size, folder):
     scenario = WithoutOptimizations(rank)
     engine = scenario.engine()

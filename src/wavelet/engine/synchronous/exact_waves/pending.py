@@ -3,6 +3,7 @@
 1. Until a bucket is updated, a `Guard` makes any operator on its weights or their optimizer state wait for that.
 2. While the user's code runs, even the lookup ``module.weight`` waits; see `wavelet._utils._torch.lookups`.
 3. The buckets are updated in the order in which they arrive. Any remaining buckets are updated after the next forward.
+4. A signal handler may use a weight, so none runs while this module holds its lock.
 
 No decision depends on which transfers have finished, so the results do not depend on timing. Waiting needs no action
 from another rank, so the ranks may use their weights at different points without a deadlock.
@@ -68,7 +69,7 @@ class DeferredUpdate:
         assert not self._parts
         for position in range(len(self._guards), len(steps)):
             self._guards.append(Guard(partial(self._finish_through, position), marker=AwaitsUpdate))
-        with self._lock:
+        with self._locked():
             for part in map(_Part, transfers, steps, self._guards):
                 increment_version(part.step.written)
                 part.guard.raise_(part.step.written)
@@ -82,13 +83,13 @@ class DeferredUpdate:
 
     def watch_lookups(self) -> None:
         """Make lookups such as ``module.weight`` wait for the update, until `ignore_lookups` or the update's end."""
-        with self._lock:
+        with self._locked():
             if self._parts:
                 self._lookups.enter_context(updating_on_lookup())
 
     def ignore_lookups(self) -> None:
         """Let the engine list the parameters without waiting for them."""
-        with self._lock:
+        with self._locked():
             self._lookups.close()
 
     @contextmanager
@@ -98,6 +99,12 @@ class DeferredUpdate:
         yield
         self.finish()
 
+    @contextmanager
+    def _locked(self) -> Iterator[None]:
+        """Keep out other threads, and this thread's signal handlers, which could not interrupt a transfer anyway."""
+        with interrupts_later(), self._lock:
+            yield
+
     def _finish_through(self, position: int) -> None:
         self._finish_while(lambda: self._guards[position].is_raised)
 
@@ -105,7 +112,7 @@ class DeferredUpdate:
     # the update runs eagerly here, as it does on the ranks whose first use is not compiled.
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _finish_while(self, is_needed: Callable[[], bool]) -> None:
-        with self._lock:
+        with self._locked():
             if not is_needed():
                 return
             with draining():
@@ -122,10 +129,9 @@ class DeferredUpdate:
     def _apply_next_part(self) -> None:
         part = self._parts[0]
         part.transfer.wait()
-        with interrupts_later():
-            part.step.run()
-            part.guard.lower()
-            self._parts.popleft()
+        part.step.run()
+        part.guard.lower()
+        self._parts.popleft()
 
     def _give_up(self, error: Exception) -> None:
         """Remove the guards from the remaining tensors without updating them, so that the model can still be saved."""

@@ -123,6 +123,6 @@ class OverlappingUpdater(Updater):
                 self.pending.begin([part.transfer for part in arriving], steps)
                 self._has_left_update = True
                 return
-        for part in arriving:
-            part.transfer.wait()
-        optimizer_step.step(self._optimizer, fused=fused)
+            for part in arriving:
+                part.transfer.wait()
+            optimizer_step.step(self._optimizer, fused=fused)
