@@ -167,7 +167,8 @@ class WaveletMixin:
             return
         self._end_engine()
         options = with_timeout(self._wavelet_options, timedelta(seconds=self.args.ddp_timeout))
-        self._wavelet_run = Run(optimizer, options, partial(self._start_engine, optimizer))
+        start = partial(self._start_engine, optimizer)
+        self._wavelet_run = Run(optimizer, options, start, is_saved=not self._is_unedited)
 
     def _forget_preparation(self, model: nn.Module) -> None:
         """Unmark the model as prepared, or Accelerate would not wrap it in DDP for a later run without an engine."""
