@@ -14,6 +14,8 @@ import wavelet
 from wavelet.integrations.launcher.patch import ScriptPatch
 from wavelet.integrations.summary import SUMMARY
 
+from .signals import with_signal
+
 
 def _split(result):
     """Return the loss, and what a user would log beside it."""
@@ -181,11 +183,14 @@ def accelerate(side, options):
 
 
 def launched(tool, side, options):
-    """Train as a script that does not know of Wavelet. The patch is the launcher's, but takes all of the options."""
+    """Train as a script that does not know of Wavelet. The patch is the launcher's, but takes all of the options.
+
+    The run gets a signal, which must change none of its results.
+    """
     if options is None:
         return tool(side, None)
     try:
-        with ScriptPatch(options):
+        with ScriptPatch(options), with_signal(side):
             return tool(side, options, is_launched=True)
     finally:
         with contextlib.redirect_stderr(io.StringIO()):

@@ -104,6 +104,7 @@ class Loss:
         self.habits = habits
         self.num_calls = 0
         self.history = []
+        self.signals = []  # those that a handler has noted
         self.generator = random.Random(0)
         self.center = torch.zeros((), dtype=torch.float64)
         self.target = torch.zeros((), dtype=torch.float64)
@@ -132,6 +133,7 @@ class Loss:
             model.eval()
 
     def __call__(self, model, batch):
+        assert len(self.signals) <= 1  # the step reaches the list, so Wavelet restores it
         for event, num_calls in list(self.countdowns.items()):
             self.countdowns[event] -= 1
             if num_calls == 0:
