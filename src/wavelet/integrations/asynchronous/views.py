@@ -11,6 +11,7 @@ from torchmetrics import Metric, MetricCollection
 
 from wavelet._utils._torch.modules import child_table, parameter_table
 from wavelet.engine.asynchronous.hidden_state import plain_values
+from wavelet.integrations.asynchronous.mirrors import Replacements
 
 
 class _InPlaceOf:
@@ -64,10 +65,10 @@ class _Following(dict[str, Any]):
 
     Args:
         theirs: The dict of the user's layer.
-        mine: The replacement for each of the user's weights and layers, by the id of the original.
+        mine: The replacement for each of the user's weights and layers.
     """
 
-    def __init__(self, theirs: dict[str, Any], mine: dict[int, Any]) -> None:
+    def __init__(self, theirs: dict[str, Any], mine: Replacements) -> None:
         super().__init__()
         self._theirs, self._mine, self._seen = theirs, mine, dict[str, int]()
 
@@ -77,26 +78,28 @@ class _Following(dict[str, Any]):
         if seen != self._seen:
             self._seen = seen
             self.clear()
-            self.update(_replaced(dict(self._theirs), self._mine))
+            self.update({name: self._mine.for_wave(member) for name, member in self._theirs.items()})
 
 
 def view_of(module: nn.Module, copy: nn.Module) -> tuple[nn.Module, list[_Following]]:
     """Return a view of ``module`` with the weights of ``copy``, and the tables to ``follow()`` before each forward."""
     weights, layers = dict(copy.named_parameters()), dict(copy.named_modules())
-    mine: dict[int, Any] = {id(theirs): weights.get(name, theirs) for name, theirs in module.named_parameters()}
+    mine = Replacements()
+    for name, weight in module.named_parameters():
+        mine.add(weight, weights.get(name, weight))
     left = metrics_of(module)  # metrics get no view: they see all batches, and are known by their identity
     holding = {name.partition("[")[0] for name, _ in plain_values(module, (nn.Module, nn.Parameter))}
     for name, theirs in module.named_modules():
         if name not in layers or theirs in left:
             continue
         if isinstance(theirs, nn.RNNBase) or hasattr(theirs, "_orig_mod"):  # cuDNN's weights, and what is compiled
-            mine[id(theirs)] = layers[name]
+            mine.add(theirs, layers[name])
         else:
             lists = [held.rpartition(".")[2] for held in holding if held.rpartition(".")[0] == name]
-            mine[id(theirs)] = _layer_in_place_of(theirs, layers[name], mine, lists)
-    in_place: list[Any] = [view for view in mine.values() if isinstance(view, _InPlaceOf)]
+            mine.add(theirs, _layer_in_place_of(theirs, layers[name], mine, lists))
+    in_place: list[Any] = [view for view in mine if isinstance(view, _InPlaceOf)]
     tables: list[Any] = [held for view in in_place for held in (parameter_table(view), child_table(view))]
-    return mine[id(module)], tables
+    return mine.for_wave(module), tables
 
 
 def metrics_of(module: nn.Module) -> set[nn.Module]:
@@ -105,7 +108,7 @@ def metrics_of(module: nn.Module) -> set[nn.Module]:
     return set(itertools.chain(*found))
 
 
-def _layer_in_place_of(theirs: nn.Module, copy: nn.Module, mine: dict[int, Any], lists: Iterable[str]) -> nn.Module:
+def _layer_in_place_of(theirs: nn.Module, copy: nn.Module, mine: Replacements, lists: Iterable[str]) -> nn.Module:
     kind, entries = type(theirs), {name: _entry(name, mine) for name in lists}
     weights, layers = (_Following(vars(theirs)[name], mine) for name in ("_parameters", "_modules"))
     held = {"_parameters": property(lambda _: weights), "_modules": property(lambda _: layers)}
@@ -119,17 +122,9 @@ def _layer_in_place_of(theirs: nn.Module, copy: nn.Module, mine: dict[int, Any],
     return cast(nn.Module, new)
 
 
-def _entry(name: str, mine: dict[int, Any]) -> property:
+def _entry(name: str, mine: Replacements) -> property:
     """Return a property for a plain attribute that holds layers or weights. Reading it gives their replacements."""
     return property(
-        lambda self: _replaced(vars(self)[name], mine), lambda self, value: vars(self).update({name: value})
+        lambda self: mine.for_wave(vars(self)[name]),
+        lambda self, value: vars(self).update({name: mine.for_user(value)}),
     )
-
-
-def _replaced(value: Any, mine: dict[int, Any]) -> Any:
-    """Return ``value`` with the user's weights and layers replaced from ``mine``, also in lists, tuples and dicts."""
-    if isinstance(value, dict):
-        return {name: _replaced(item, mine) for name, item in value.items()}
-    if type(value) in (list, tuple):
-        return type(value)(_replaced(item, mine) for item in value)
-    return mine.get(id(value), value)
