@@ -109,9 +109,9 @@ def scale_of(backward: Callable[[Tensor], object], device: torch.device) -> Tens
 
 
 def num_labels(inputs: Mapping[str, Any], *, shifts: bool) -> int | None:
-    """Count the labels that a loss of transformers does not ignore; with ``shifts``, after the first column."""
+    """Count the labels of any dtype as the Trainer does; with ``shifts``, after the first column."""
     labels = inputs.get("shift_labels", inputs.get("labels"))
-    if not isinstance(labels, Tensor) or not labels.dim() or labels.is_floating_point():
+    if not isinstance(labels, Tensor) or not labels.dim():
         return None
     if shifts and "shift_labels" not in inputs and labels.dim() > 1:
         labels = labels[..., 1:]

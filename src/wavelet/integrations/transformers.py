@@ -8,7 +8,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from wavelet.engine import Wavelet
@@ -215,7 +215,9 @@ class WaveletMixin:
 
         The gradient check tries samples, labels and tokens by itself. Override this for any other mean.
         """
-        return self._num_items(inputs)
+        labels = inputs.get("shift_labels", inputs.get("labels"))
+        has_classes = isinstance(labels, Tensor) and not labels.is_floating_point()
+        return self._num_items(inputs) if has_classes else None
 
     def _num_items(self, inputs: Mapping[str, Any]) -> int | None:
         return num_labels(inputs, shifts=getattr(self, "_loss_shifts_labels", False))

@@ -145,6 +145,8 @@ class AsynchronousTrainerSteps(Tool):
         trainer = self._trainer
         num_items, weight = trainer._num_items(inputs), trainer.loss_weight(inputs)
         told = num_items * self._num_averaging if num_items is not None and self._counts else None
+        if weight is None and told is not None and not trainer._has_loss_weight:
+            weight = num_items  # float labels, by whose number the Trainer lets the loss divide
         window, trainer.current_gradient_accumulation_steps = trainer.current_gradient_accumulation_steps, 1
         self.is_trying, self.norm = is_trying, None
         taken = self._taken = []
