@@ -3,10 +3,13 @@
 import csv
 import importlib
 import logging
+import multiprocessing
 import queue
 import socket
+import ssl
 import sys
 import warnings
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from functools import cache
 from types import ModuleType
@@ -55,6 +58,34 @@ def hidden_connection(folder, stack, capsys):
     ours, service = map(stack.enter_context, socket.socketpair())
     client = Log([ours])
     return lambda line: client[0].sendall(f"{line}\n".encode()), lambda: service.recv(4096).decode()
+
+
+def hidden_tls_connection(folder, stack, capsys):
+    def with_tls(end, is_server):
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.maximum_version = ssl.TLSVersion.TLSv1_2
+        context.set_ciphers("AECDH:@SECLEVEL=0")  # which needs no certificate
+        return context.wrap_socket(end, server_side=is_server)
+
+    def read():
+        client[0].write(b".")
+        return b"".join(iter(service.recv, b".")).decode()
+
+    with ThreadPoolExecutor(2) as pool:
+        ours, service = map(stack.enter_context, pool.map(with_tls, socket.socketpair(), (False, True)))
+    client = Log([ours])
+    return lambda line: client[0].sendall(f"{line}\n".encode()), read
+
+
+def hidden_pipe(folder, stack, capsys):
+    def read():
+        client[0].send(None)
+        return "\n".join(iter(service.recv, None))
+
+    ours, service = map(stack.enter_context, multiprocessing.Pipe())
+    client = Log([ours])
+    return lambda line: client[0].send(str(line)), read
 
 
 def hidden_queue(folder, stack, capsys):
@@ -148,6 +179,11 @@ def compare(tmp_path_factory, capsys):
 )
 def test_an_effect_is_stopped_and_the_batches_before_it_gain(compare, make, first):
     assert compare(make, first) == first
+
+
+@pytest.mark.parametrize("make", [hidden_tls_connection, hidden_pipe])
+def test_sending_that_bypasses_the_methods_of_a_socket_is_stopped_too(compare, make):
+    assert compare(make, 0) == 0
 
 
 @pytest.mark.parametrize("make", [open_file, csv_writer, tracker, saving, iterator])

@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 import http.client
 import logging
+import multiprocessing.connection
 import os
 import queue
 import signal
@@ -33,9 +34,13 @@ _EVENTS = {
     **dict.fromkeys(("os.fork", "os.posix_spawn", "os.spawn", "os.system", "subprocess.Popen"), "starts a process"),
     **dict.fromkeys(("builtins.breakpoint", "builtins.input"), "waits for input"),
 }
+_ssl = sys.modules.get("ssl")  # `http.client` has imported it, unless this Python has none
+_TLS_METHODS = [] if _ssl is None else [(_ssl.SSLSocket, "send"), (_ssl.SSLSocket, "write"), (_ssl.SSLObject, "write")]
+"""They bypass those of a socket. Data that has been encrypted must be sent, so stopping any later would be too late."""
 _METHODS = (
-    (socket.socket, "send", _SENDS),
-    (socket.socket, "sendall", _SENDS),
+    *((socket.socket, name, _SENDS) for name in ("send", "sendall", "sendfile")),
+    *((kind, name, _SENDS) for kind, name in _TLS_METHODS),
+    *((multiprocessing.connection.Connection, name, _SENDS) for name in ("send", "send_bytes")),
     (http.client.HTTPConnection, "putrequest", _SENDS),  # stopping it any later would leave the connection busy
     (queue.Queue, "put", "puts an item into a queue"),  # as do loggers that send from a thread of their own
     # A step that limits its own time expects the handler to raise inside it, where no handler runs (see `signals`).
