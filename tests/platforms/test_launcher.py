@@ -46,6 +46,36 @@ def test_a_script_finds_all_as_under_python_and_is_pointed_to_the_guide(tmp_path
     assert "docs/guide.md" in launched.stderr
 
 
+@pytest.mark.parametrize("own", ["wavelet.py", f"wavelet{os.sep}__init__.py"])
+def test_a_script_gets_its_own_module_named_wavelet_and_is_told_of_the_clash(tmp_path, own):
+    project = tmp_path / "project"
+    (project / own).parent.mkdir(parents=True)
+    (project / own).write_text("HAAR = 2")
+    (project / "train.py").write_text("from wavelet import HAAR\nprint(HAAR)")
+    launched = python(tmp_path, *LAUNCHER, "--budget", "2GiB", str(project / "train.py"))
+    assert (launched.returncode, launched.stdout) == (0, "2\n")
+    assert f"without the budget, because {(project / own).resolve()} has the name" in launched.stderr
+
+
+def test_a_script_has_its_annotations_and_ends_without_an_error_of_the_launchers(tmp_path):
+    """The script's own name is no clash, and it takes the finders away as Python does when it shuts down."""
+    (tmp_path / "project").mkdir()
+    script = tmp_path / "project" / "wavelet.py"
+    script.write_text(ANNOTATED)
+    launched = python(tmp_path, *LAUNCHER, str(script))
+    assert (launched.returncode, launched.stdout) == (0, "{'rate': <class 'float'>}\n")
+    assert "Traceback" not in launched.stderr
+
+
+ANNOTATED = """
+import sys, typing
+from wavelet.integrations.launcher.patch import CommandPatch
+rate: float = 0.1
+print(typing.get_type_hints(sys.modules[__name__]))
+finders, sys.meta_path = sys.meta_path, None
+CommandPatch.active().undo()
+sys.meta_path = finders
+"""
 ENDS = {
     "code": "sys.exit(7)",
     "message": "sys.exit('no data')",

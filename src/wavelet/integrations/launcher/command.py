@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 import argparse
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 
 from wavelet.integrations.launcher.patch import CommandPatch, options_for
-from wavelet.integrations.launcher.script import hide_launcher_in_traceback, run_module, run_script
+from wavelet.integrations.launcher.script import (
+    forget_wavelet,
+    hide_launcher_in_traceback,
+    module_named_like_wavelet,
+    run_module,
+    run_script,
+)
 from wavelet.integrations.summary import SUMMARY
 
 
@@ -30,7 +37,16 @@ def launch(arguments: Sequence[str]) -> None:
     flags = [] if given.budget is None else [f"--budget={given.budget}"]
     if given.no_fast_evaluation:
         flags.append("--no-fast-evaluation")
-    CommandPatch(options, flags)
+    if own_module := module_named_like_wavelet(target, is_module=given.is_module):
+        budget_note = "" if given.budget is None else " and without the budget"
+        print(
+            f"Wavelet: the script runs without optimizations{budget_note}, because {own_module} has the name of "
+            "Wavelet's package. Rename that module to get them.",
+            file=sys.stderr,
+        )
+        forget_wavelet()
+    else:
+        CommandPatch(options, flags)
     run = run_module if given.is_module else run_script
     try:
         run(target, scripts_arguments)

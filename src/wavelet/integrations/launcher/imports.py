@@ -24,7 +24,7 @@ def watching_imports(actions: Mapping[str, OnImport]) -> Iterator[None]:
     try:
         yield
     finally:
-        if finder in sys.meta_path:
+        if finder in (sys.meta_path or ()):  # it is None once Python shuts down
             sys.meta_path.remove(finder)
 
 

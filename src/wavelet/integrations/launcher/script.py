@@ -11,11 +11,12 @@ import pkgutil
 import runpy
 import sys
 from collections.abc import Sequence
-from importlib.machinery import SourceFileLoader, SourcelessFileLoader
+from importlib.machinery import PathFinder, SourceFileLoader, SourcelessFileLoader
 from pathlib import Path
 from types import ModuleType, TracebackType
 from typing import Any
 
+_PACKAGE = "wavelet"
 _run_module_as_main = vars(runpy)["_run_module_as_main"]
 """What the interpreter itself calls for ``-m``. Unlike ``run_module``, it runs in the existing ``__main__``."""
 
@@ -44,6 +45,28 @@ def run_script(script: str, arguments: Sequence[str]) -> None:
     exec(code, namespace)
 
 
+def module_named_like_wavelet(target: str, *, is_module: bool) -> Path | None:
+    """Return the file that ``import wavelet`` would run under ``python``, if it is one of the script's own."""
+    path = Path(target).resolve()
+    is_on_path = not is_module and pkgutil.get_importer(str(path)) is not None
+    if not (is_on_path or _adds_folder()):
+        return None
+    folder = Path.cwd() if is_module else path if is_on_path else path.parent
+    spec = PathFinder.find_spec(_PACKAGE, [str(folder)])
+    if spec is None or spec.origin is None:  # a folder without __init__.py loses to an installed package
+        return None
+    found = Path(spec.origin).resolve()
+    is_ours = found == Path(str(sys.modules[_PACKAGE].__file__)).resolve()
+    is_script = found == path and not is_module
+    return None if is_ours or is_script else found
+
+
+def forget_wavelet() -> None:
+    """Leave the package's name to the script. Wavelet can then import no further part of itself."""
+    for name in [name for name in sys.modules if name.partition(".")[0] == _PACKAGE]:
+        del sys.modules[name]
+
+
 def hide_launcher_in_traceback() -> None:
     """Let the traceback of the error that is ending the script begin where it would under ``python``.
 
@@ -63,13 +86,20 @@ def hide_launcher_in_traceback() -> None:
     sys.excepthook = hook
 
 
+def _adds_folder() -> bool:
+    """Whether Python puts the script's folder first in ``sys.path``."""
+    return not (sys.flags.isolated or getattr(sys.flags, "safe_path", False))
+
+
 def _become_main(argv: list[str], folder: Path) -> dict[str, Any]:
     """Return the namespace of a new ``__main__``. Its ``folder`` takes the launcher's place in ``sys.path``."""
     sys.argv[:] = argv
-    if not (sys.flags.isolated or getattr(sys.flags, "safe_path", False)):  # with these, Python adds no folder
+    if _adds_folder():
         sys.path[0] = str(folder)
     main = sys.modules["__main__"] = ModuleType("__main__")
     if "__mp_main__" in sys.modules:  # the name under which spawned workers pickle the script's classes
         sys.modules["__mp_main__"] = main
-    vars(main).update(__builtins__=builtins, __annotations__={})
+    vars(main).update(__builtins__=builtins)
+    if sys.version_info < (3, 14):  # later versions compute the annotations when asked, unless this name exists
+        vars(main).update(__annotations__={})
     return vars(main)
