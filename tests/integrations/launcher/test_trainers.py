@@ -173,6 +173,19 @@ def test_the_summary_accounts_for_every_batch(summary):
     assert summary().splitlines()[1:] == wanted
 
 
+def test_the_optimizers_state_gets_no_entry_of_wavelets(tmp_path):
+    class Looks(transformers.TrainerCallback):
+        def on_step_end(self, *_, optimizer, **__):
+            keys.update(optimizer.state_dict())
+
+    keys, trainer = set(), make(Trainer, tmp_path)
+    trainer.add_callback(Looks())
+    with wavelet.patch() as patch:
+        trainer.train()
+    assert patch.last_schedule.computed < 1
+    assert keys == {"state", "param_groups"}
+
+
 class PrintsOnOneRank(Trainer):
     def compute_loss(self, model, inputs, **options):
         if self.args.process_index == 0 and self.state.global_step == 1:

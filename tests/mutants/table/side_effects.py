@@ -10,6 +10,13 @@ ODD = "tests/engine/synchronous/audit/test_odd_batches.py"
 
 MUTANTS = [
     Mutant(
+        "signals-wait",
+        "engine/synchronous/effects/signals.py",
+        "if not is_main_thread():",
+        "if True:",
+        "tests/engine/synchronous/effects/test_signals.py::test_a_flag_that_is_set_during_the_first_check_stays",
+    ),
+    Mutant(
         "random-data",
         "waves/checks/probe.py",
         "self._start is None and sandbox.has_random_data()",
