@@ -14,6 +14,7 @@ from torch import nn
 from wavelet._utils._torch.patches import Patch, wrap_attribute
 
 _local = threading.local()
+_preparations: list[Callable[[], None]] = []
 
 
 def eager() -> AbstractContextManager[None]:
@@ -35,6 +36,17 @@ def noticing_compiled_calls(notice: Callable[[], None]) -> Iterator[None]:
         _local.notice = outer
 
 
+@contextmanager
+def preparing_compiled_calls(prepare: Callable[[], None]) -> Iterator[None]:
+    """Call ``prepare`` before any thread enters a compiled function, when no guard has been checked yet."""
+    _preparations.append(prepare)
+    try:
+        with _COMPILED_CALLS.applied():
+            yield
+    finally:
+        _preparations.remove(prepare)
+
+
 def _force_eager(stack: ExitStack) -> None:
     from torch._dynamo import eval_frame
 
@@ -42,6 +54,12 @@ def _force_eager(stack: ExitStack) -> None:
     if stance == "force_eager":  # the user has turned compilation off, so there is nothing to notice
         return
     stack.enter_context(torch.compiler.set_stance("force_eager"))
+    stack.enter_context(_COMPILED_CALLS.applied())
+
+
+def _notice_compiled_calls(stack: ExitStack) -> None:
+    from torch._dynamo import eval_frame
+
     if hasattr(eval_frame, "_callback_from_stance"):  # otherwise the self-test fails, and only checks get here
         wrap_attribute(stack, eval_frame, "_callback_from_stance", _noticed)
 
@@ -50,15 +68,20 @@ def _noticed(callback_from_stance: Callable[[Any], Any]) -> Callable[[Any], Any]
     """Wrap the lookup that each call of a compiled function makes. ``torch.compiler.disable`` makes it with None."""
 
     def call(callback: Any) -> Any:
+        chosen = callback_from_stance(callback)
         notice = getattr(_local, "notice", None)
         if notice is not None and callback is not None:
             notice()
-        return callback_from_stance(callback)
+        if chosen is not None:  # or the function runs eagerly
+            for prepare in list(_preparations):
+                prepare()
+        return chosen
 
     return call
 
 
 _EAGER = Patch("eager", _force_eager)
+_COMPILED_CALLS = Patch("compiled calls", _notice_compiled_calls)
 
 
 def is_tracing() -> bool:

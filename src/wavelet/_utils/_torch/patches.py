@@ -9,6 +9,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any
 
 PATCHES: dict[str, Patch] = {}
@@ -82,3 +83,14 @@ def wrap_attribute(stack: ExitStack, owner: Any, name: str, wrap: Callable[[Any]
     original = vars(owner)[name]
     setattr(owner, name, wrap(original))
     stack.callback(setattr, owner, name, original)
+
+
+def lend_attribute(stack: ExitStack, owner: type, name: str, value: Any) -> None:
+    """Give a class an attribute, which it need not have had, until ``stack`` closes.
+
+    This is for a patch that may end inside other code's replacement of the same attribute. That replacement then stays,
+    and its owner may bring ``value`` back, which must do no harm.
+    """
+    undo = partial(setattr, owner, name, vars(owner)[name]) if name in vars(owner) else partial(delattr, owner, name)
+    setattr(owner, name, value)
+    stack.callback(lambda: undo() if vars(owner).get(name) is value else None)

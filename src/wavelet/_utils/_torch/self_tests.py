@@ -246,10 +246,13 @@ def _sees_lookups() -> bool:
         drain_engine = staticmethod(lambda: calls.append(None))
 
     module = nn.Module()
-    module.weight = Awaiting(_three())
-    with updating_on_lookup():
-        fetched = module.weight, *module.parameters()
-    return len(calls) == len(fetched)
+    weight = module.weight = Awaiting(_three())
+    optimizer = object.__new__(torch.optim.Optimizer)
+    vars(optimizer).update(state={weight: {}})
+    with updating_on_lookup(lambda: None):
+        fetched = module.weight, *module.parameters(), optimizer.state
+        _three().data = weight
+    return len(calls) == len(fetched) + 1
 
 
 def _sees_ddp_calls() -> bool:

@@ -13,9 +13,9 @@ That is as many as in a ring all-reduce.
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Sequence
 from contextlib import suppress
+from multiprocessing.util import Finalize
 from typing import NamedTuple
 
 import torch
@@ -109,8 +109,9 @@ class AllReduceInHalves(OrderedAllReduce):
         super().__init__(choice, channel)
         self._scattering: dict[int, tuple[Transfer, list[Tensor]]] = {}  # for each bucket, with the shards it receives
         self._gathering: list[Transfer] = []
-        # The other ranks need this rank's shards even if its script ends without using the weights again.
-        weakref.finalize(self, _deliver, self._gathering)
+        # The other ranks need this rank's shards even if its script ends without using the weights again. Unlike
+        # `weakref.finalize`, this also runs at the end of a process that multiprocessing has forked.
+        Finalize(self, _deliver, (self._gathering,), exitpriority=0)
 
     def reduce_scatter(self, wave: int, total: Gradients, share: Share) -> tuple[ScatteredSum, float]:
         """Do the first half of `finish`, and return the sum with the divisor that makes it a mean.

@@ -43,8 +43,9 @@ class Usual:
     cause = None
     """Why the last update is finished within its call on rank 0, if it is."""
 
-    def __init_subclass__(cls):
-        SCENARIOS[cls.__name__] = cls
+    def __init_subclass__(cls, *, is_compared=True):
+        if is_compared:
+            SCENARIOS[cls.__name__] = cls
 
     def __init__(self, rank):
         self.rank = rank
@@ -297,6 +298,18 @@ class FirstRankCopies(FirstRankReads):
 class FirstRankMaps(FirstRankReads):
     def read(self):
         return torch.vmap(torch.sum)(self.model.layers[1].out.weight).detach()
+
+
+class FirstRankConvertsState(FirstRankReads):
+    def read(self):
+        return torch.as_tensor(self.optimizer.state_dict()["state"][8]["exp_avg_sq"], dtype=torch.float64).sqrt()
+
+
+class FirstRankAssignsData(FirstRankReads):
+    def read(self):
+        other = nn.Parameter(torch.ones(1))
+        other.data = self.optimizer.param_groups[0]["params"][8]
+        return other.detach().clone()
 
 
 class FirstRankCompiles(FirstRankReads):

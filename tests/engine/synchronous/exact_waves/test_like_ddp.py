@@ -26,7 +26,8 @@ def assert_like_ddp(size, names):
 
 
 def test_the_main_hazards():
-    assert_like_ddp(2, ["ReadsWithoutAskingTheClass", "FirstRankMaps", "KeepsView", "UnknownOptimizer", "StepHook"])
+    reads = "ReadsWithoutAskingTheClass", "FirstRankMaps", "FirstRankConvertsState", "FirstRankAssignsData"
+    assert_like_ddp(2, [*reads, "KeepsView", "UnknownOptimizer", "StepHook"])
 
 
 @pytest.mark.parametrize("size", [2, 3])

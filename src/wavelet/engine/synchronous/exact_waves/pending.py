@@ -85,7 +85,7 @@ class DeferredUpdate:
         """Make lookups such as ``module.weight`` wait for the update, until `ignore_lookups` or the update's end."""
         with self._locked():
             if self._parts:
-                self._lookups.enter_context(updating_on_lookup())
+                self._lookups.enter_context(updating_on_lookup(self.finish))
 
     def ignore_lookups(self) -> None:
         """Let the engine list the parameters without waiting for them."""
