@@ -69,9 +69,13 @@ class Executor:
     Args:
         device: The model's device.
         timeout: The seconds without progress before a wait raises `NoProgressError`.
+
+    Attributes:
+        num_failures: The number of runs that have raised. Each leaves its exception in a reference cycle.
     """
 
     def __init__(self, device: torch.device, timeout: float) -> None:
+        self.num_failures = 0
         self._device, self._timeout = device, timeout
         self._lanes: dict[int, _Lane] = {}
         self._turns = Turns(timeout)
@@ -97,6 +101,7 @@ class Executor:
             return obstacle
         except BaseException as error:
             turns.fail(error)
+            self.num_failures += 1
             self._turns = Turns(self._timeout)
             _stop(self._lanes, 1.0 if isinstance(turns.failure, NoProgressError) else turns.timeout)
             if not isinstance(error, Stopped):

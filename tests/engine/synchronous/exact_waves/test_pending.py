@@ -2,6 +2,7 @@
 
 import gc
 import math
+import multiprocessing
 import os
 import signal
 import time
@@ -19,14 +20,14 @@ from tests.emulated_cuda.worker import skip_without_emulation
 from tests.exchange import ranks
 from tests.support.logs import Log
 from tests.support.models import assert_same
+from tests.support.texts import classify, logits
 from tests.support.torch_versions import fully_shard
 from wavelet._utils._torch.patches import PATCHES
 from wavelet.devices import allocator
 from wavelet.devices.products import native
 from wavelet.engine.synchronous.exact_waves.partial_step import PartialStep, partial_steps
-from wavelet.engine.synchronous.exact_waves.storage_users import StorageUsers
 from wavelet.exchange import AllReduce
-from wavelet.exchange.sync.halves import ScatteredSum
+from wavelet.exchange.sync.halves import AllReduceInHalves, ArrivingGradients, ScatteredSum
 from wavelet.exchange.sync.ordered import OrderedAllReduce
 from wavelet.exchange.transport.transfer import Transfer
 from wavelet.waves.kernels import products
@@ -143,36 +144,106 @@ def test_a_model_in_ddp_is_updated_within_the_call():
     ranks.run(wrap_in_ddp, 2)
 
 
-def leave_views_in_garbage(rank, size):
-    """A trial that fails in an audit leaves such a cycle, with its exception."""
-    scenario = WithoutOptimizations(rank)
+class FailsInTheAudit(Usual, is_compared=False):
+    """Samples with more padding than the batch's get another term, for which the audit's trial on them is refused."""
+
+    def batch(self, step):
+        return super().batch(0)
+
+    def loss(self, model, batch):
+        is_wider = batch["ids"].size(1) > self.width
+        return classify(model, batch) + (logits(model, batch).square().mean() if is_wider else 0)
+
+
+def fail_in_audits(rank, size):
+    scenario = FailsInTheAudit(rank)
+    scenario.width = scenario.batch(0)["ids"].size(1)
     gc.disable()
     try:
-        with scenario.engine() as engine:
-            train(scenario, engine, range(2))
-            for step in range(2, 6):
-                cycle = [weight.detach() for weight in scenario.weights]
-                cycle.append(cycle)
-                del cycle
+        with scenario.engine(audit=1) as engine:
+            train(scenario, engine, [0])
+            for step in range(1, 3):
+                num_failed = engine.runtime.runner.auditor.num_failed_runs
                 train(scenario, engine, [step])
-                assert is_withheld(scenario.weights[4])
+                assert engine.runtime.runner.auditor.num_failed_runs > num_failed
+                assert is_withheld(scenario.weights[4]), engine.schedule.explain()
     finally:
         gc.enable()
-    assert_same(scenario.weights, weights_after(rank, 6))
 
 
-def test_a_view_in_garbage_does_not_stop_the_overlap():
-    ranks.run(leave_views_in_garbage, 2)
+def test_a_trial_that_fails_in_an_audit_does_not_stop_the_overlap():
+    ranks.run(fail_in_audits, 2)
 
 
-def test_a_view_that_stays_causes_ever_fewer_collections():
-    weight, users = torch.ones(2), StorageUsers()
-    view = weight[0]
-    with mock.patch.object(gc, "collect") as collect:
-        assert all(users.has_other_user(weight) for _ in range(100))
-        del view
-        assert not users.has_other_user(weight)
-    assert collect.call_count == 7  # at the findings 1, 2, 4, 8, 16, 32 and 64
+def compile_and_trace(rank, size):
+    """Each tool comes after a step, more often than the compiler would compile a function again."""
+    scenario, inputs, lookup = WithoutOptimizations(rank), torch.ones(16), nn.Module.__getattr__
+    layer = scenario.model.layers[1].out
+    compiled = torch.compile(layer, backend="eager", fullgraph=True)
+    summed = torch.compile(lambda weights: sum(weight.sum() for weight in weights), backend="eager", fullgraph=True)
+
+    class Scaled(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.layer = layer
+
+        def forward(self, inputs):
+            return inputs * self.layer.bias.exp().sum() * self.layer.weight.exp().sum()
+
+    scaled = Scaled()
+    with scenario.engine(scheduler=None) as engine:
+        train(scenario, engine, range(2))
+        traced = torch.fx.symbolic_trace(scaled)
+        assert nn.Module.__getattr__ is lookup
+        for step in range(2, 22):
+            train(scenario, engine, [step])
+            assert is_withheld(scenario.weights[4])
+            with torch.no_grad():
+                if step % 2:
+                    assert_same(compiled(inputs), layer(inputs))
+                else:
+                    assert summed(scenario.weights) == sum(weight.sum() for weight in scenario.weights)
+    assert_same(traced(inputs), scaled(inputs))
+    assert not any(patch.is_installed for patch in PATCHES.values())
+
+
+def test_whole_graphs_are_compiled_and_traced_between_steps():
+    ranks.run(compile_and_trace, 2)
+
+
+def replace_the_lookup_meanwhile(rank, size):
+    scenario = WithoutOptimizations(rank)
+    with scenario.engine() as engine:
+        train(scenario, engine, range(2))
+        with mock.patch.object(nn.Module, "__getattr__", lambda *_: "another tool's"):
+            for weight in scenario.weights:
+                weight.sum()
+            assert scenario.model.anything == "another tool's"
+
+
+def test_the_end_of_an_update_leaves_another_tools_patch_alone():
+    ranks.run(replace_the_lookup_meanwhile, 2)
+
+
+def return_from_a_fork(rank, size):
+    def leave_shards_behind():
+        channel = mock.Mock()
+        exchange = object.__new__(AllReduceInHalves)
+        with mock.patch.object(OrderedAllReduce, "__init__"):
+            exchange.__init__(None, channel)
+        scattered = mock.Mock(gather=lambda: [ArrivingGradients([], mock.Mock(wait=delivered.set))])
+        exchange.all_gather(scattered)
+        kept.append(exchange)  # as the guarded weights keep it
+
+    context, kept = multiprocessing.get_context("fork"), []
+    delivered, process = context.Event(), context.Process(target=leave_shards_behind)
+    process.start()
+    process.join()
+    assert delivered.is_set()
+
+
+def test_a_forked_rank_delivers_its_last_shards_when_it_returns():
+    ranks.run(return_from_a_fork, 1)
 
 
 def change_the_threads(rank, size):

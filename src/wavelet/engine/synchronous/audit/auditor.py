@@ -20,6 +20,7 @@ without the fast dropout, and passes without skipping. Later batches have the fa
 
 from __future__ import annotations
 
+import gc
 import logging
 from dataclasses import replace
 
@@ -80,6 +81,11 @@ class Auditor(CheckClock):
         self.is_watched = False
         self.is_comparing_real_run = False
         self.began_with_whole_batch = False
+
+    @property
+    def num_failed_runs(self) -> int:
+        """The number of attempts that have raised, whether they were real or an audit's."""
+        return self._workspace.executor.num_failures
 
     def note_watched(self) -> None:
         """Note a read of ``engine.checking``."""
@@ -144,6 +150,7 @@ class BatchAudit:
         self._has_asked_for_check = False
         self._obstacle = ""  # why the audit was inconclusive
         self._lacks_room = False  # whether that obstacle is the budget
+        self._num_earlier_failures = auditor.num_failed_runs  # before the last choice; `Recovery` has freed those
 
     @property
     def waits_for_room(self) -> bool:
@@ -157,6 +164,7 @@ class BatchAudit:
             AuditFailed: The audit cannot be made, and a feature needs one.
         """
         self._tried.update(choice.parts())
+        self._num_earlier_failures = self._auditor.num_failed_runs
         if not self._is_audited(choice):
             return None
         choice = self._as_compared(choice)
@@ -253,6 +261,7 @@ class BatchAudit:
 
     def end(self, choice: BatchChoice, schedule: Schedule, retry: Retry) -> Schedule:
         """Count a batch that has run, and return its schedule with what the audits say."""
+        self._free_failed_trials()
         record = self._record
         raised = self._refusals_after_errors(choice, retry)
         if record is None and (self.standing or raised):
@@ -326,6 +335,11 @@ class BatchAudit:
         if was_checked and not is_evaluated_again:
             return True
         return is_wider(widths_of(context), record.widths, choice)
+
+    def _free_failed_trials(self) -> None:
+        """A trial that has raised leaves its frames in a reference cycle, with activations and views of all weights."""
+        if self._auditor.num_failed_runs > self._num_earlier_failures:
+            gc.collect()
 
     def _max_samples(self, record: AuditRecord, choice: BatchChoice) -> int | None:
         """Return how many samples the audit has time for, or None for all."""

@@ -10,11 +10,10 @@ from torch.optim import Optimizer
 
 from wavelet._utils._torch import self_tests
 from wavelet._utils._torch.optimizers import has_observed_step
-from wavelet._utils._torch.tensors import is_plain_memory
+from wavelet._utils._torch.tensors import is_only_user_of_storage, is_plain_memory
 from wavelet.engine.common.forward_overlap import turned_off
 from wavelet.engine.common.options import Options
 from wavelet.engine.optimizers import members
-from wavelet.engine.synchronous.exact_waves.storage_users import StorageUsers
 from wavelet.engine.synchronous.model import Model
 from wavelet.waves.schedules import Optimization
 
@@ -23,9 +22,7 @@ SEPARABLE = frozenset(getattr(torch.optim, name) for name in _NAMES if hasattr(t
 """The exact optimizer types that update each parameter by itself, and write their state in place once it exists."""
 
 
-def obstacle_to_deferring(
-    model: Model, optimizer: Optimizer, options: Options, storage_users: StorageUsers
-) -> Optimization | None:
+def obstacle_to_deferring(model: Model, optimizer: Optimizer, options: Options) -> Optimization | None:
     """Return why the update with the gradients in ``.grad`` cannot wait, or None. Each rank decides for itself."""
     if broken := self_tests.obstacle(self_tests.EXACT_WAVES):
         return turned_off(broken)
@@ -43,13 +40,13 @@ def obstacle_to_deferring(
             return turned_off("a hook or a wrapper expects one optimizer step for all weights")
         for group in member.param_groups:
             for weight in group["params"]:
-                if weight.grad is not None and (obstacle := _obstacle_in(weight, member, group, model, storage_users)):
+                if weight.grad is not None and (obstacle := _obstacle_in(weight, member, group, model)):
                     return obstacle
     return None
 
 
 def _obstacle_in(
-    weight: nn.Parameter, optimizer: Optimizer, group: dict[str, Any], model: Model, storage_users: StorageUsers
+    weight: nn.Parameter, optimizer: Optimizer, group: dict[str, Any], model: Model
 ) -> Optimization | None:
     state = optimizer.state.get(weight, {})
     is_stateless = type(optimizer) is torch.optim.SGD and not group["momentum"]
@@ -59,7 +56,7 @@ def _obstacle_in(
         if not (isinstance(tensor, Tensor) and is_plain_memory(tensor)):
             return turned_off(f"{_describe(tensor, weight, model)} is not an ordinary dense tensor")
         # No guard would see a read through the other user of the memory.
-        if storage_users.has_other_user(tensor) or tensor.untyped_storage().is_shared():
+        if not is_only_user_of_storage(tensor) or tensor.untyped_storage().is_shared():
             return turned_off(
                 f"another tensor, an array or a process shares the memory of {_describe(tensor, weight, model)}",
                 "Keep a clone in place of a view or a state_dict().",

@@ -17,7 +17,6 @@ from wavelet.engine.common.forward_overlap import OVERLAPPING, turned_off
 from wavelet.engine.common.options import Options
 from wavelet.engine.synchronous.exact_waves.obstacles import obstacle_to_deferring
 from wavelet.engine.synchronous.exact_waves.partial_step import partial_steps
-from wavelet.engine.synchronous.exact_waves.storage_users import StorageUsers
 from wavelet.engine.synchronous.model import Model
 from wavelet.engine.synchronous.ranks.rank_sync import RankSync
 from wavelet.engine.synchronous.update import optimizer_step
@@ -27,7 +26,7 @@ from wavelet.exchange.sync.halves import AllReduceInHalves, ScatteredSum
 
 _NO_UPDATE = turned_off("engine.step has not made an update")
 _USED_BETWEEN_STEPS = turned_off(
-    "code between two steps has waited for the whole update before this one",
+    "code between two steps has used the weights, so the previous update ended before the forward could overlap it",
     "Use the weights less often there, and call neither model.zero_grad() nor engine.drain() after every step.",
 )
 
@@ -59,7 +58,6 @@ class OverlappingUpdater(Updater):
         self.status = _NO_UPDATE
         self._has_left_update = False  # whether the last step has returned before its update
         self._was_used_early = False
-        self._storage_users = StorageUsers()
 
     def begin_call(self, *, is_step: bool) -> None:
         """Prepare for a call of the engine. Any call but a step finishes the update first."""
@@ -114,7 +112,7 @@ class OverlappingUpdater(Updater):
         """Start the all-gather, and make the optimizer step now only if it cannot wait."""
         with interrupts_later():  # once the other ranks get this update, this rank must not lose it
             arriving = self._exchange.all_gather(scattered)
-            obstacle = obstacle_to_deferring(self._model, self._optimizer, self._options, self._storage_users)
+            obstacle = obstacle_to_deferring(self._model, self._optimizer, self._options)
             self.status = obstacle or (_USED_BETWEEN_STEPS if self._was_used_early else OVERLAPPING)
             if obstacle is None:
                 buckets = [[self._model.parameters[index] for index in part.indexes] for part in arriving]
