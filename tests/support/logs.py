@@ -7,8 +7,8 @@ from collections import UserList
 class Log(UserList):
     """Wavelet would restore an ordinary list after each call that does not count, and keep the batch whole for it.
 
-    It finds state by the attributes that code names, and no code can name this one's. The launcher also reads the source
-    for writes, but cannot see which list the compiled ``methodcaller`` returns.
+    It finds state by the attributes that code names, and no code can name this one's. The launcher also reads the
+    source for writes, but cannot see which list the compiled ``methodcaller`` returns.
     """
 
     @property

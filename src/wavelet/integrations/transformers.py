@@ -8,7 +8,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from wavelet.engine import Wavelet
@@ -167,7 +167,8 @@ class WaveletMixin:
             return
         self._end_engine()
         options = with_timeout(self._wavelet_options, timedelta(seconds=self.args.ddp_timeout))
-        self._wavelet_run = Run(optimizer, options, partial(self._start_engine, optimizer))
+        start = partial(self._start_engine, optimizer)
+        self._wavelet_run = Run(optimizer, options, start, is_saved=not self._is_unedited)
 
     def _forget_preparation(self, model: nn.Module) -> None:
         """Unmark the model as prepared, or Accelerate would not wrap it in DDP for a later run without an engine."""
@@ -214,7 +215,9 @@ class WaveletMixin:
 
         The gradient check tries samples, labels and tokens by itself. Override this for any other mean.
         """
-        return self._num_items(inputs)
+        labels = inputs.get("shift_labels", inputs.get("labels"))
+        has_classes = isinstance(labels, Tensor) and not labels.is_floating_point()
+        return self._num_items(inputs) if has_classes else None
 
     def _num_items(self, inputs: Mapping[str, Any]) -> int | None:
         return num_labels(inputs, shifts=getattr(self, "_loss_shifts_labels", False))

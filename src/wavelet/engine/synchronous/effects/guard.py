@@ -28,6 +28,7 @@ from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.context import BatchContext
 from wavelet.engine.synchronous.effects.noticing import noticing_effects
 from wavelet.engine.synchronous.effects.outlets import outlet_in
+from wavelet.engine.synchronous.effects.signals import SignalGuard
 from wavelet.engine.synchronous.effects.writes.search import WriteSearch
 from wavelet.waves.checks.large_data import reported_write
 from wavelet.waves.checks.loss_state import iterator_in
@@ -46,6 +47,7 @@ class EffectGuard:
 
     Attributes:
         effect: What the loss has been found to do, such as "prints". It is empty until then.
+        signals: Keeps signal handlers out of the calls that may be repeated. A front end enters its ``deferring``.
     """
 
     def __init__(self, loss: Callable[[nn.Module, Any], Any]) -> None:
@@ -59,6 +61,7 @@ class EffectGuard:
         self._writes = WriteSearch()
         self._unrestored_write = ""  # of the batch that was searched last
         self.effect = ""
+        self.signals = SignalGuard()
 
     def user_code(self) -> UserCode:
         """Return where the user's code is, which includes the forward hooks."""
@@ -113,11 +116,12 @@ class EffectGuard:
     def call(self, model: nn.Module, batch: Any) -> Any:
         """Call the loss. Raises `AuditAgain` if the call was stopped, so that the batch is chosen anew."""
         if not (self._may_be_repeated or is_in_rehearsal()):
-            return delegate(self._loss, model, batch)
+            with self.signals.around_call(may_be_undone=False):
+                return delegate(self._loss, model, batch)
         self._leave_if_stopped()
         self._is_stopping = True
         try:
-            with noticing_effects(self.notice, sys._getframe()):
+            with self.signals.around_call(may_be_undone=True), noticing_effects(self.notice, sys._getframe()):
                 return delegate(self._loss, model, batch)
         finally:
             self._is_stopping = False
