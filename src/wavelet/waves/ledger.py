@@ -10,11 +10,12 @@ from typing import Any
 from torch import Tensor, nn
 
 from wavelet.devices.host import Alarms
-from wavelet.waves.batch.ignored import IgnoredPositions
+from wavelet.waves.awaited import AwaitedTensors
 from wavelet.waves.batch.layouts import Layout
 from wavelet.waves.checks.stand_ins import StandIns
 from wavelet.waves.refusal import Code, Feature, Refusal, Refused
-from wavelet.waves.shadows import Shadows
+from wavelet.waves.shadows.ignored import IgnoredPositions
+from wavelet.waves.shadows.mode import Shadows
 from wavelet.waves.uncounted_writes import UncountedWrites
 
 TOKENS = Feature.TOKENS
@@ -90,6 +91,7 @@ class Ledger:
         wrong_results: In an audit, the name and the error of each kernel's first result that differs from torch's.
         is_in_our_layout: Whether the running operator has images that Wavelet has made channels-last.
         uncounted_writes: Watches the activations that kernels rely on for writes that autograd does not count.
+        awaited: The tensors that deferred operators read, which must run before those change.
         has_made_up_values: Whether any tensor has had values at skipped tokens, unlike one that has stayed packed.
         shadows: Follow the made-up values of an evaluation that skips tokens; otherwise None.
         failure: The reason why the result cannot be used, or None. Its feature is the part to do without.
@@ -133,6 +135,7 @@ class Ledger:
         self.wrong_results: dict[Feature, tuple[str, float]] = {}
         self.is_in_our_layout = False
         self.uncounted_writes = UncountedWrites()
+        self.awaited = AwaitedTensors()
         self.failure: Refusal | None = None
         self.alarms = Alarms()
 
@@ -172,9 +175,10 @@ class Ledger:
     def start_shadows(self, ignored: IgnoredPositions) -> Shadows:
         """Return the mode that must surround an evaluation's forward.
 
-        ``ignored`` finds the positions that the batch's labels mark as ignored.
+        ``ignored`` finds the positions that the batch's labels mark as ignored. An audit's run only asks the shadows
+        which entries of its results are arbitrary. The comparison with the plain loop finds its reads.
         """
-        self.shadows = Shadows(ignored, self.note_read)
+        self.shadows = Shadows(ignored, self.note_read if self.stand_ins is None else lambda _padding: None)
         return self.shadows
 
     def note_made_up(self, dense: Tensor, layout: Layout) -> None:

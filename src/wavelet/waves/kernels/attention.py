@@ -227,9 +227,12 @@ class FastAttention(Kernel):
             rows=rows,
         )
         query, key, value = map(after_autocast, tensors)
-        if self._ledger.shadows is not None:
-            return self._ledger.shadows.run_kernel(apply_own, RangedAttention, query, key, value, mask, settings)
-        return apply_own(RangedAttention, query, key, value, mask, settings)
+
+        def kernel(*heads: Tensor) -> Tensor:
+            return apply_own(RangedAttention, *heads, mask, settings)
+
+        shadows = self._ledger.shadows
+        return kernel(query, key, value) if shadows is None else shadows.run_attention(kernel, query, key, value)
 
     def _mask_and_ranges(self, call: Arguments) -> tuple[Tensor | None, Ranges]:
         mask = None if call.attn_mask is None else _in_four_dimensions(after_autocast(call.attn_mask))
@@ -270,9 +273,9 @@ class FastAttention(Kernel):
         self._ledger.note_padding()
         if output.grad_fn is not None:
             output.grad_fn.register_prehook(partial(_verify_padding_is_unread, self._ledger, layout))
-        self._ledger.note_made_up(output.transpose(1, 2), layout)
         # A maximum might pass over zeros where the plain loop takes the padding's values.
         write_stand_ins(self._ledger.stand_ins, output.transpose(1, 2), layout, token_dims=2)
+        self._ledger.note_made_up(output.transpose(1, 2), layout)
         return output
 
 

@@ -12,7 +12,6 @@ from torch import Tensor, nn
 
 from wavelet._utils._torch.tensors import is_last_held_elsewhere
 from wavelet._utils._torch.wrappers import begin_backward
-from wavelet.waves.batch.ignored import IgnoredPositions
 from wavelet.waves.batch.layouts import Layout, Padding
 from wavelet.waves.batch.padding import FindSides
 from wavelet.waves.checks.history import operators_of, require_checked_operators
@@ -24,6 +23,7 @@ from wavelet.waves.kernels.interface import Kernel
 from wavelet.waves.kernels.registry import KERNELS, parts_without_skipping, prepare_backward
 from wavelet.waves.ledger import COMPILED_FUNCTION, DROPOUT, PACKED_ATTENTION, PREFIXES, TOKENS, Ledger
 from wavelet.waves.refusal import Code, Feature, Refusal, Refused, Scope, Unsuitable, refusal_for
+from wavelet.waves.shadows.ignored import IgnoredPositions
 from wavelet.waves.skipping.deferred import Lazy
 from wavelet.waves.skipping.masks import require_gradient_in_masked_calls
 from wavelet.waves.skipping.mode import Rewriting
@@ -289,16 +289,17 @@ class FastPath:
     def _shadows_for(self, batch: Any) -> Iterator[None]:
         """Surround a forward with `Shadows` if it is an evaluation that skips tokens.
 
-        An audit's run needs none, since it is compared with the plain loop. Nor does a forward whose tokens all stay
-        packed, which is spared their host time. If such a forward makes up values after all, it is repeated.
+        An audit's run is compared with the plain loop, and needs them only to find the arbitrary entries of its results.
+        A forward whose tokens all stay packed is spared their host time. If it makes up values after all, it is repeated.
         """
         if not (self.evaluates and self.skips):
             yield
             return
-        has_shadows = not self.is_compared and (self.is_trial or self.verdict.needs_shadows)
-        with self.ledger.start_shadows(IgnoredPositions(batch)) if has_shadows else nullcontext():
+        is_verified = not self.is_compared and (self.is_trial or self.verdict.needs_shadows)
+        ignored = IgnoredPositions(batch if is_verified or self.is_compared else ())
+        with self.ledger.start_shadows(ignored) if is_verified or ignored else nullcontext():
             yield
-        if has_shadows or not self.ledger.has_made_up_values:
+        if is_verified or not self.ledger.has_made_up_values:
             return
         self.verdict.note_made_up_values()
         if not self.is_compared:

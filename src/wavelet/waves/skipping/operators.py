@@ -39,7 +39,7 @@ from wavelet.waves.kernels.registry import multiply
 from wavelet.waves.ledger import FUSED_HEADS, NEEDS_SKIPPED, PACKED_ATTENTION, PREFIXES, QUANTIZED, SELECTION, Ledger
 from wavelet.waves.operator_observer import is_write
 from wavelet.waves.refusal import Code
-from wavelet.waves.shadows import EXPORTS
+from wavelet.waves.shadows.mode import EXPORTS
 from wavelet.waves.skipping import arranging, experts, quantized
 from wavelet.waves.skipping.arguments import (
     ARITHMETIC,
@@ -188,14 +188,20 @@ class Skipping(TokenWise):
             self.ledger.note(Code.WRITES_IN_PLACE, "the forward writes to tokens that it has selected")
         self._selections.clear()
         self._reads.finish()
-        for reference in self._fused_outputs:
-            computed(reference())  # an output that is still alive may be read after the weights have changed
+        self._compute_fused_outputs()  # an output that is still alive may be read after the weights have changed
         super()._finish()
         for union in self.lineage.unions.values():
             self._uses.note_union(union)
         self.ledger.note_padding_uses(self._uses.by_padding)  # now, since a recomputation counts its calls again
 
+    def _compute_fused_outputs(self) -> None:
+        for reference in self._fused_outputs:
+            computed(reference())
+
     def _call(self, func: Any, args: Any, kwargs: Any) -> Any:
+        if self.ledger.awaited.may_change_unnoticed(func, args, kwargs):  # as when averaged weights are swapped out
+            self._compute_fused_outputs()
+            self._scope.flush()
         if func in EXPORTS and self.ledger.shadows is not None:
             self.ledger.shadows.verify_export(args[0])
         result = self._mirror.call(func, args, kwargs) if self._is_on_gpu else delegate(func, *args, **kwargs)

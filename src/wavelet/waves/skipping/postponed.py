@@ -1,7 +1,7 @@
 """Records an operator call, so that it can run later and on other rows than it was given.
 
 1. `CallContext` keeps the grad mode, inference mode and autocast of the call, and notices if a tensor that it reads has
-   changed since.
+   changed since. `AwaitedTensors` lets the mode run the call before a change that could not be noticed afterwards.
 2. `Postponed` keeps the call's arguments, with gaps for the operands that have a row for each token.
 3. `result_type` tells what the call will return. That follows from the types of its arguments, so it is found only
    once.
@@ -22,6 +22,7 @@ from torch import Tensor, nn
 
 from wavelet._utils._torch.interception import without_modes
 from wavelet._utils._torch.tensors import version_of, without_dispatch_modes
+from wavelet.waves.awaited import Memory, memory_of
 from wavelet.waves.ledger import TOKENS, Ledger
 from wavelet.waves.refusal import Code, Feature, Refused
 
@@ -63,21 +64,25 @@ class CallContext:
         self._part = part
         self._modes = _current_modes(device)
         self.has_gradients, _, self.autocast = self._modes
-        self._watched: list[tuple[Tensor, int, bool]] = []
+        self._watched: list[tuple[Tensor, int, bool, Memory]] = []
         if reads:
             self.watch(reads)
 
     def watch(self, tensors: Sequence[Tensor]) -> None:
         """Say which tensors must not change from now on. They replace those that were watched so far."""
-        self._watched = [(tensor, version_of(tensor), tensor.requires_grad) for tensor in tensors]
+        self._watched = [(tensor, version_of(tensor), tensor.requires_grad, memory_of(tensor)) for tensor in tensors]
+        self._ledger.awaited.add(tensors)
 
     def verify(self) -> None:
-        """Fail if a watched tensor was written, frozen or unfrozen, or was freed as a sharded weight is."""
-        for tensor, version, requires_grad in self._watched:
+        """Fail if a watched tensor was written, swapped, frozen or unfrozen, or was freed as a sharded weight is."""
+        for tensor, version, requires_grad, memory in self._watched:
             if type(tensor) is nn.Parameter and tensor.numel() and not tensor.untyped_storage().nbytes():
                 # Even a forward that must run to its end cannot go on, since it would read freed memory.
                 text = "the forward frees a weight that a skipping layer has yet to read"
                 raise Refused(Code.WRITES_IN_PLACE, text, self._part)
+            if memory_of(tensor) != memory:
+                text = "the forward swaps a tensor that a skipping layer has yet to read"
+                self._ledger.note(Code.WRITES_IN_PLACE, text, self._part)
             if version_of(tensor) != version or tensor.requires_grad != requires_grad:
                 text = "the forward changes a tensor that a skipping layer has yet to read"
                 self._ledger.note(Code.WRITES_IN_PLACE, text, self._part)

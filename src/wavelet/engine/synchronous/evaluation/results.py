@@ -12,8 +12,9 @@ from wavelet._utils._torch.interception import current_mode, without_modes
 from wavelet._utils._torch.tensors import is_plain_memory
 from wavelet.devices import map_inside
 from wavelet.devices.batches import is_array_of_numbers
-from wavelet.waves.batch.ignored import IgnoredPositions
+from wavelet.engine.synchronous.audit.outcome import ARBITRARY
 from wavelet.waves.outputs import is_cache
+from wavelet.waves.shadows.mode import Shadows
 from wavelet.waves.skipping.deferred import computed
 
 
@@ -22,8 +23,7 @@ def with_ordinary_tensors(result: Any) -> Any:
 
     A view such as ``hidden[:, 0]`` is copied if the rest of its memory holds made-up values, which must not survive.
     """
-    mode = current_mode()
-    shadows = None if mode is None else mode.ledger.shadows
+    shadows = _current_shadows()
 
     def ordinary(leaf: Any) -> Any:
         if not isinstance(leaf, Tensor):
@@ -36,24 +36,32 @@ def with_ordinary_tensors(result: Any) -> Any:
         return map_inside(result, ordinary, enters=lambda item: not callable(item))
 
 
-def comparable_values(result: Any, ignored: IgnoredPositions) -> list[Any]:
-    """Return the tensors, numbers and strings in a result, with zeros at the ignored positions.
+def comparable_outputs(result: Any) -> dict[str, list[Any]]:
+    """Return the tensors, numbers and strings in a result, and which entries of each tensor are arbitrary.
 
-    ``ignored`` knows where a result may hold made-up values: at positions whose own label and next label are -100. The
-    tensors are flattened, since an audit would excuse all padding of one that has the shape of the tokens.
+    Those entries are set to zero, so that they do not count as made-up values that survive the forward. The tensors
+    are flattened, since an audit would excuse all padding of one that has the shape of the tokens.
     """
+    shadows = _current_shadows()
     values: list[Any] = []
+    masks: list[Tensor] = []
 
     def collect(leaf: Any) -> Any:
         is_numeric = isinstance(leaf, (float, numpy.number)) or is_array_of_numbers(leaf)
         value = torch.from_numpy(numpy.array(leaf)) if is_numeric else leaf
         if isinstance(value, Tensor) and is_plain_memory(value):
-            is_ignored = ignored.in_shape_of(value)
-            values.append((value if is_ignored is None else value.masked_fill(is_ignored, 0)).detach().flatten())
+            is_arbitrary = None if shadows is None else shadows.arbitrary_entries(value)
+            values.append((value if is_arbitrary is None else value.masked_fill(is_arbitrary, 0)).detach().flatten())
+            masks.append(torch.tensor(False, device="cpu") if is_arbitrary is None else is_arbitrary.flatten())
         elif isinstance(value, (int, str)):
             values.append(value)
         return leaf
 
     with without_modes():
         map_inside(result, collect, enters=lambda item: not (callable(item) or is_cache(item)))
-    return values
+    return {"result": values, ARBITRARY: masks}
+
+
+def _current_shadows() -> Shadows | None:
+    mode = current_mode()
+    return None if mode is None else mode.ledger.shadows

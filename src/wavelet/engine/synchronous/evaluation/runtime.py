@@ -9,7 +9,7 @@ from typing import Any, NoReturn
 import torch
 from torch import nn
 
-from wavelet._utils._torch.interception import current_mode, without_modes
+from wavelet._utils._torch.interception import current_mode
 from wavelet._utils.attributes import replaced_attributes
 from wavelet._utils.blame import delegate
 from wavelet.devices import make_own_device
@@ -21,13 +21,12 @@ from wavelet.engine.synchronous.attempts.shares import GradientRequest
 from wavelet.engine.synchronous.context import BatchContext
 from wavelet.engine.synchronous.effects.guard import EffectGuard, once_for_each_batch
 from wavelet.engine.synchronous.evaluation.chooser import NOT_ON_CPU, EvaluationChooser
-from wavelet.engine.synchronous.evaluation.results import comparable_values, with_ordinary_tensors
+from wavelet.engine.synchronous.evaluation.results import comparable_outputs, with_ordinary_tensors
 from wavelet.engine.synchronous.model import Model
 from wavelet.engine.synchronous.ranks.peers import Peers
 from wavelet.engine.synchronous.runner import Runner
 from wavelet.exchange import Exchange
 from wavelet.waves.batch import cost
-from wavelet.waves.batch.ignored import IgnoredPositions
 from wavelet.waves.checks.rehearsal import is_in_rehearsal
 from wavelet.waves.checks.user_code import UserCode, WrappedLoss
 from wavelet.waves.loss import WithoutLoss
@@ -137,16 +136,13 @@ class EvaluationRuntime:
         assert self._runner is not None
         assert self._function is not None
         self._result = None
-        is_rehearsal = is_in_rehearsal()
-        with without_modes():
-            ignored = IgnoredPositions(batch if is_rehearsal else ())  # now, since the function may pop the labels
         with ExitStack() as stack:
             for module in self._runner.workspace.model.above_embeddings():
                 if hasattr(type(module), "generate"):
                     stack.enter_context(replaced_attributes(module, generate=_refuse_generation))
             result = with_ordinary_tensors(delegate(self._function, batch))
-        if is_rehearsal:
-            return WithoutLoss({"result": comparable_values(result, ignored)})
+        if is_in_rehearsal():
+            return WithoutLoss(comparable_outputs(result))
         self._result = result
         return WithoutLoss({})
 

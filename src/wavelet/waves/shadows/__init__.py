@@ -1,0 +1,1 @@
+"""Verifying without a gradient that no result of an evaluation depends on skipped tokens."""
