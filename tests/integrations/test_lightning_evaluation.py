@@ -162,6 +162,42 @@ def test_a_step_that_cannot_be_repeated_runs_as_it_is(kind, reason):
     assert reason in compare(kind, inference_mode=False).reason
 
 
+def test_a_step_edits_the_batches_that_its_loader_keeps():
+    class Edits(Texts):
+        def validation_step(self, batch):
+            batch["scores"] = self(batch)
+            batch["classes"] = batch.pop("classes") + 1
+
+    batches, wanted = ([texts(seed) for seed in range(3)] for _ in range(2))
+    strategy = WaveletStrategy()
+    make_trainer(strategy=strategy).validate(Edits(), DataLoader(batches, None, collate_fn=lambda batch: batch))
+    make_trainer().validate(Edits(), DataLoader(wanted, None, collate_fn=lambda batch: batch))
+    torch.testing.assert_close(batches, wanted)
+    assert is_fast(strategy.last_evaluation_schedule)
+
+
+def test_a_write_to_an_inference_tensor_names_its_remedy():
+    class Adds(Texts):
+        def on_validation_epoch_start(self):
+            self.total = torch.zeros(WORDS)
+
+        def validation_step(self, batch):
+            self.total += self(batch).sum(0)
+            self.kept.append(self.total.clone())
+
+    reason = compare(Adds).reason
+    assert "inference_mode=False" in reason
+    assert "raised" not in reason
+    assert is_fast(compare(Adds, inference_mode=False))
+
+
+def test_the_summary_knows_of_an_evaluation_that_was_left_alone(capsys):
+    with wavelet.patch(fast_evaluation=False):
+        make_trainer().validate(Texts())
+        SUMMARY.report()
+    assert "fast evaluation is turned off" in capsys.readouterr().err
+
+
 def test_a_precision_plugin_of_the_users_surrounds_each_step_once():
     class Counting(Precision):
         steps = 0

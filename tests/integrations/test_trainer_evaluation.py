@@ -66,6 +66,53 @@ def test_a_language_models_predictions_can_be_decoded_with_their_padding(tmp_pat
     assert "decoded" in ours.last_evaluation_schedule.reason
 
 
+def test_a_language_models_predictions_without_padding_get_the_kernels(tmp_path):
+    blocks = torch.randint(1, 20, (16, 16), generator=torch.Generator().manual_seed(0))
+    data = [{"input_ids": ids, "attention_mask": torch.ones_like(ids), "labels": ids} for ids in blocks]
+    schedule = compare_predictions(tmp_path, language_model, data)
+    assert schedule.rewritten, schedule
+    assert "decoded" not in schedule.reason
+
+
+def test_a_head_that_mixes_positions_is_right_at_real_tokens_without_labels(tmp_path):
+    def mixing_tagger():
+        model = tagger()
+        model.score.register_forward_hook(lambda _layer, _inputs, logits: logits.roll(-1, 1))
+        return model
+
+    data = [{**row, "labels": torch.full_like(row["labels"], -100)} for row in padded_texts()]
+    plain, ours = (trainer(kind, tmp_path, mixing_tagger(), None) for kind in (Trainer, WaveletTrainer))
+    numpy.testing.assert_allclose(ours.predict(data).predictions, plain.predict(data).predictions, atol=1e-4)
+
+
+def test_what_a_prediction_step_does_to_its_inputs_reaches_the_metrics(tmp_path):
+    class Edits(Trainer):
+        def prediction_step(self, model, inputs, *args, **kwargs):
+            loss, logits, labels = super().prediction_step(model, inputs, *args, **kwargs)
+            inputs["confidence"] = logits.softmax(-1).amax(-1)
+            inputs["input_ids"] = inputs["input_ids"] + 1
+            del inputs["attention_mask"]
+            return loss, logits, labels
+
+    def seen_by_metrics(kind):
+        seen = []
+        made = trainer(kind, tmp_path, classifier(), None, batch_eval_metrics=True, include_for_metrics=["inputs"])
+        made.compute_metrics = lambda prediction, compute_result: seen.append(dict(prediction.inputs)) or {}
+        made.evaluate(classes())
+        return made, seen
+
+    (_, wanted), (ours, found) = seen_by_metrics(Edits), seen_by_metrics(type("Fast", (WaveletMixin, Edits), {}))
+    torch.testing.assert_close(found, wanted)
+    assert ours.last_evaluation_schedule.computed < 1
+
+
+def test_the_summary_knows_of_an_evaluation_that_was_left_alone(tmp_path, capsys):
+    with wavelet.patch(fast_evaluation=False):
+        trainer(Trainer, tmp_path, classifier(), None).evaluate(classes())
+        SUMMARY.report()
+    assert "fast evaluation is turned off" in capsys.readouterr().err
+
+
 def test_training_has_the_same_bits_with_and_without_it(tmp_path):
     runs = []
     for is_fast in (True, False):

@@ -25,6 +25,16 @@ def _accuracy(tokens, mask, _):
     return ((tokens.argmax(-1) == 1) & mask.bool()).sum()
 
 
+def _distances(tokens, mask):
+    """An outlier is never the nearest token, and a copy of a real one only ties with it."""
+    return tokens.norm(dim=-1) + 1e4 * (1 - mask)
+
+
+def _best_cosine(tokens, mask, _):
+    cosines = F.normalize(tokens, dim=-1) @ F.normalize(tokens[:, :2].flip(0), dim=-1).mT
+    return cosines.masked_fill(mask[..., None] == 0, -2).amax(1)
+
+
 RESULTS = {
     "weighted mean": lambda tokens, mask, _: (tokens * mask[..., None]).sum(1) / mask.sum(1, keepdim=True),
     "maximum": lambda tokens, mask, _: tokens.masked_fill(mask[..., None] == 0, -1e4).amax(1),
@@ -38,17 +48,88 @@ RESULTS = {
     "a factor on the unmasked mean": lambda tokens, _, factor: factor * tokens.mean(1),
     "a window": lambda tokens, mask, _: F.avg_pool1d((tokens * mask[..., None]).transpose(1, 2), 3).sum(2),
     "a branch": lambda tokens, mask, factor: (tokens if factor else tokens * mask[..., None]).std(1),
+    "best cosine": _best_cosine,
+    "nearest token": lambda tokens, mask, _: _distances(tokens, mask).amin(1),
+    "nearest so far": lambda tokens, mask, _: _distances(tokens, mask).cummin(1).values[:, -1],
+    "pooled nearness": lambda tokens, mask, _: F.adaptive_max_pool1d(-_distances(tokens, mask), 1),
+    "sorted distances": lambda tokens, mask, _: _distances(tokens, mask).sort(1).values[:, 0],
+    "hinge": lambda tokens, mask, _: (_distances(tokens, mask).amin() + 0.1 - _distances(tokens, mask)).relu().sum(1),
 }
 """Each takes the tokens, a mask and a factor. It reads the padding once the mask is all ones and the factor is one,
-which for all but the last happens without a new line of code."""
+which for all but "a branch" happens without a new line of code."""
 _DISCRETE = "accuracy", "positive features"
+HEADS = {
+    "window head": lambda tokens: F.avg_pool1d(tokens.mT, 3, 1, 1).mT,
+    "rolling head": lambda tokens: tokens.roll(-1, 1),
+    "flipping head": lambda tokens: tokens.flip(1),
+    "attending head": lambda tokens: (tokens @ tokens.mT / 8).softmax(-1) @ tokens,
+    "averaging head": lambda tokens: tokens.mean(1, keepdim=True),
+}
+"""Each mixes the positions of masked tokens. Its result is added to the tokens, and keeps their shape."""
+
+
+def _by_assignment(layer, weight, tokens):
+    own, layer.weight.data = layer.weight.data, weight
+    scores = layer(tokens)
+    layer.weight.data = own
+    return scores
+
+
+def _by_copy(layer, weight, tokens):
+    own = layer.weight.data.clone()
+    layer.weight.data.copy_(weight)
+    scores = layer(tokens)
+    layer.weight.data.copy_(own)
+    return scores
+
+
+def _by_swap_tensors(layer, weight, tokens):
+    used = layer.weight.detach().clone()
+    torch.utils.swap_tensors(used, weight)
+    scores = F.linear(tokens, used)
+    torch.utils.swap_tensors(used, weight)
+    return scores
+
+
+SWAPS = {
+    "assigned weights": _by_assignment,
+    "copied weights": _by_copy,
+    "swapped tensors": _by_swap_tensors,
+    "functional call": lambda layer, weight, tokens: torch.func.functional_call(layer, {"weight": weight}, tokens),
+}
+"""Each runs a layer with another weight, which equals the layer's own while the factor is zero."""
+
+
+def _further_result(name, model, text, factor):
+    tokens, mask = model.first.tokens(text), text["attention_mask"].clamp(min=int(factor))
+    if name in HEADS:
+        return tokens + HEADS[name](tokens * mask[..., None])
+    if name in SWAPS:
+        scores = SWAPS[name](model.vocabulary, (1 - 2 * factor) * model.vocabulary.weight, tokens)
+        return F.cross_entropy(scores.flatten(0, 1), text["labels"].flatten(), reduction="sum")
+    # Rows that keep the shape of the tokens could hold made-up values where the labels are ignored.
+    return torch.as_tensor(RESULTS[name](tokens, mask, factor)).flatten()[None]
+
+
+def _batch_at(program, step, name):
+    """For one of the `HEADS`, the padded texts have no labels even at their real tokens."""
+    batch = program.batch_at(step)
+    if name in HEADS and isinstance(text := batch["first"], dict):
+        text["labels"] = text["labels"].masked_fill((text["attention_mask"] == 0).any(1, keepdim=True), -100)
+    return batch
+
+
+def _without_arbitrary_values(results, batch, name):
+    if name not in HEADS or "further" not in results:
+        return results
+    return {**results, "further": results["further"][batch["first"]["attention_mask"].bool()]}
 
 
 class EvaluatedFunction:
-    """Returns a program's loss and one of the `RESULTS`, or appends that result to a list."""
+    """Returns a program's loss and the further result with some name, or appends that result to a list."""
 
-    def __init__(self, loss, result, appends):
-        self.loss, self.result, self.appends = loss, result, appends
+    def __init__(self, loss, name, appends):
+        self.loss, self.name, self.appends = loss, name, appends
         self.reads_padding = False
         self.kept = []
 
@@ -56,10 +137,7 @@ class EvaluatedFunction:
         text = batch["first"]
         results = {"of the loss": self.loss(model, batch)}
         if isinstance(text, dict):
-            mask = text["attention_mask"].clamp(min=int(self.reads_padding))
-            # Rows that keep the shape of the tokens could hold made-up values where the labels are ignored.
-            further = self.result(model.first.tokens(text), mask, float(self.reads_padding))
-            further = torch.as_tensor(further).flatten()[None]
+            further = _further_result(self.name, model, text, float(self.reads_padding))
             if self.appends:
                 self.kept.append(further)
             else:
@@ -73,16 +151,17 @@ def compare_evaluations(seed):
     program = Program.of(seed)
     program = replace(program, events={event: step for event, step in program.events.items() if event != "adversary"})
     is_exact = program.dtype == torch.float64
-    name = draw.choice([name for name in RESULTS if is_exact or name not in _DISCRETE])
+    name = draw.choice([name for name in (*RESULTS, *HEADS, *SWAPS) if is_exact or name not in _DISCRETE])
     late = draw.randrange(3, STEPS)
     reading_steps = draw.choice([(), range(STEPS), range(late, STEPS), [late], [late]])
-    appends = draw.random() < 0.3
+    appends = draw.random() < 0.3 and name not in HEADS
     grad_mode = draw.choice([torch.no_grad, torch.no_grad, torch.inference_mode])
 
     plain, ours = Training(program), Training(program)
-    of_plain, of_ours = (EvaluatedFunction(side.loss, RESULTS[name], appends) for side in (plain, ours))
+    of_plain, of_ours = (EvaluatedFunction(side.loss, name, appends) for side in (plain, ours))
     plain.model.eval()
     tolerance = TOLERANCE_IN_16_BITS if program.has_16_bits else TOLERANCES[program.dtype]
+    may_lack_labels = name in HEADS  # a mean over none is NaN
     schedules = []
     with warnings.catch_warnings(), wavelet.Evaluator(ours.model.eval(), of_ours) as evaluator:
         warnings.simplefilter("ignore", wavelet.ScheduleWarning)  # that a feature is withdrawn; the values must hold
@@ -91,10 +170,17 @@ def compare_evaluations(seed):
                 side.begin_events(step)
             of_plain.reads_padding = of_ours.reads_padding = step in reading_steps
             with grad_mode():
-                wanted = of_plain(plain.model, program.batch_at(step)), of_plain.kept, plain.state()
-                found = evaluator(program.batch_at(step)), of_ours.kept, ours.state()
+                plain_batch, our_batch = (_batch_at(program, step, name) for _ in range(2))
+                plain_results = _without_arbitrary_values(of_plain(plain.model, plain_batch), plain_batch, name)
+                our_results = _without_arbitrary_values(evaluator(our_batch), our_batch, name)
+                wanted = plain_results, of_plain.kept, plain.state(), plain_batch
+                found = our_results, of_ours.kept, ours.state(), our_batch
             where = f"{name}, read in {reading_steps}, at step {step} of {program}: {evaluator.schedule}"
-            torch.testing.assert_close(found, wanted, rtol=tolerance, atol=tolerance, msg=f"{where}\n".__add__)
-            torch.testing.assert_close(ours.loss.state(), plain.loss.state(), rtol=tolerance, atol=2e-3, msg=where)
+            torch.testing.assert_close(
+                found, wanted, rtol=tolerance, atol=tolerance, equal_nan=may_lack_labels, msg=f"{where}\n".__add__
+            )
+            torch.testing.assert_close(
+                ours.loss.state(), plain.loss.state(), rtol=tolerance, atol=2e-3, equal_nan=may_lack_labels, msg=where
+            )
             schedules.append(evaluator.schedule)
     return outcome_of(schedules)

@@ -73,7 +73,9 @@ SIDE_EFFECTS = (
 )
 """Changes to the loss's own state. They are there from the first step on."""
 EDITS = ("assigning to the batch", "popping from the batch")
-OF_MODEL = ("forward hook", "gradient hook", "unfreezing", "freezing", "evaluation mode")
+SWAP = "swapped weights"
+"""The heads swap other weights in and out from the first step on. Until this event those equal their own."""
+OF_MODEL = ("forward hook", "gradient hook", "unfreezing", "freezing", "evaluation mode", SWAP)
 """Events between two steps."""
 SILENT = "mixup from a weight of zero"
 """It runs the same lines before and after, so only ``audit=1`` sees it."""
@@ -130,6 +132,8 @@ class Loss:
             next(model.first.children()).requires_grad_(False)
         elif event == "evaluation mode":
             model.eval()
+        elif event == SWAP:
+            model.head.factor = model.vocabulary.factor = -0.5
 
     def __call__(self, model, batch):
         for event, num_calls in list(self.countdowns.items()):

@@ -90,6 +90,21 @@ class Usage(nn.Module):
         return scores
 
 
+class SwappingLinear(nn.Linear):
+    """Runs with other weights, once a program has given it a factor for them, and then puts its own back."""
+
+    factor = None
+
+    def forward(self, inputs):
+        if self.factor is None:
+            return super().forward(inputs)
+        own = self.weight.data
+        self.weight.data = self.factor * own
+        outputs = super().forward(inputs)
+        self.weight.data = own
+        return outputs
+
+
 class TextEncoder(nn.Module):
     def __init__(self, draw):
         super().__init__()
@@ -151,7 +166,7 @@ class Network(nn.Module):
         self.first = make[kinds[0]](draw)
         is_shared = len(kinds) == 1 or (kinds[0] == kinds[1] and draw.random() < 0.4)
         self.second = self.first if is_shared else make[kinds[1]](draw)
-        self.head, self.vocabulary = nn.Linear(WIDTH, CLASSES), nn.Linear(WIDTH, WORDS)
+        self.head, self.vocabulary = SwappingLinear(WIDTH, CLASSES), SwappingLinear(WIDTH, WORDS)
         self.cross, self.after_head = CrossAttention(), nn.Sequential(Usage())
         self.register_buffer("bank", torch.randn(CLASSES, WIDTH))
         self.register_buffer("center", torch.zeros(WIDTH))

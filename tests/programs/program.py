@@ -52,6 +52,8 @@ class Program:
         objective = draw.choice(list(losses.OBJECTIVES))
         options = draw.choice(OPTIONS)
         known = [*losses.OF_FEATURES, *losses.OF_LOSS, *losses.OF_MODEL]
+        known.remove(losses.SWAP)  # which is not drawn, so that the seeds in the tests keep their programs
+        swap = {losses.SWAP: seed // 8 % STEPS} if seed % 8 == 7 else {}
         if options.get("audit") == 1:
             known += [losses.SILENT] * 10
         # Under a budget, side effects happen once for each microbatch, and a warning says so.
@@ -73,7 +75,7 @@ class Program:
             accumulate=1 if "clip_grad_norm" in options else draw.choice([1, 1, 2]),
             shape=shape,
             drifts={drift: draw.randrange(1, STEPS) for drift in drifts},
-            events={event: draw.randrange(STEPS) for event in draw.sample(known, draw.randint(0, 2))},
+            events={event: draw.randrange(STEPS) for event in draw.sample(known, draw.randint(0, 2))} | swap,
             habits=frozenset(draw.sample(habits, draw.choice([0, 0, 1, 2]))),
             odd_batch=(draw.choice(list(data.ODDITIES)), draw.randrange(2, 2 * STEPS)),  # many programs end before it
             batches_per_call=draw.choice([1, 1, 1, 1, 2, 3]),
@@ -100,6 +102,8 @@ class Training:
         self.model = Network(random.Random(-program.seed), program.kinds).to(program.dtype)
         if program.shape.padding == "even" and program.seed % 3 and program.kinds[0] == "text":
             self.model.first.pooling = "divided by the width"
+        if losses.SWAP in program.events:
+            self.model.head.factor = self.model.vocabulary.factor = 1.0
         self.loss = losses.Loss(
             self.model, program.objective, losses.SILENT in program.events, program.habits, program.has_16_bits
         )

@@ -24,6 +24,11 @@ def is_quantized_operator(func: Any, args: Any) -> bool:
         return not args[1].requires_grad and any(part.dtype in _PACKED for part in inner_tensors(args[1]))
 
 
+def is_of_quantized_module(func: Any) -> bool:
+    """Whether an operator is one of those that the modules of ``torch.ao.nn.quantized`` call."""
+    return is_custom_operator(func) and str(func).startswith("quantized.")
+
+
 def has_packed_weight(args: Any) -> bool:
     """Whether the arguments of a custom function or operator begin with activations and a quantized weight."""
     if len(args) < 2 or not all(isinstance(arg, Tensor) for arg in args[:2]):

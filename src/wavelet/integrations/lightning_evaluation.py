@@ -13,6 +13,7 @@ from torchmetrics import Metric
 from wavelet.integrations.batch_edits import is_batch_read_by
 from wavelet.integrations.evaluation import EvaluationStep, ToolEvaluations
 from wavelet.integrations.lightning_steps import user_code
+from wavelet.integrations.summary import SUMMARY
 
 _STATELESS_PRECISIONS = frozenset({"Precision", "MixedPrecision", "HalfPrecision", "DoublePrecision"})
 """The plugins whose context may surround a step any number of times. That of 8-bit floats updates their scales."""
@@ -28,6 +29,7 @@ def evaluation_step(strategy: Any, stage: str, plain_step: Callable[..., Any], /
             the method is called once and unchanged.
     """
     if not strategy._has_fast_evaluation:
+        SUMMARY.note_evaluation_left_alone()
         return plain_step(*args, **kwargs)
     module = strategy.lightning_module
     evaluations = ToolEvaluations.started_for(strategy, strategy._options)

@@ -29,6 +29,7 @@ _NO_TRAINER = (
     "Wavelet: no Trainer of transformers or Lightning has finished a batch in this process, so none was optimized.",
     "  A training loop of your own needs a few edits, which the guide shows: docs/guide.md in Wavelet's repository.",
 )
+_ONLY_EVALUATED = "Wavelet: fast evaluation is turned off and no batch was trained, so none was optimized."
 
 
 class _Tally:
@@ -75,6 +76,7 @@ class ExitSummary:
         self._process: int | None = None  # the id of the process that reports, unlike its forks
         self._is_first_rank = True
         self._has_failed = False
+        self._has_left_evaluation_alone = False
 
     @contextmanager
     def counting(self) -> Iterator[None]:
@@ -100,6 +102,12 @@ class ExitSummary:
             self._is_first_rank = is_first_rank()
             self._tallies[activity].obstacles.append(obstacle)
 
+    def note_evaluation_left_alone(self) -> None:
+        """Note that a trainer evaluates a batch while fast evaluation is turned off."""
+        if self._num_patches:
+            self._is_first_rank = is_first_rank()
+            self._has_left_evaluation_alone = True
+
     def note_failure(self) -> None:
         """Note that the script has ended with an error, and so may not have reached its trainer."""
         self._has_failed = True
@@ -110,7 +118,8 @@ class ExitSummary:
         activities: tuple[Activity, ...] = ("training", "evaluation")
         lines = [line for activity in activities for line in tallies[activity].lines(activity)]
         if not lines and self._num_patches and not self._has_failed and not _is_worker():
-            lines = list(_NO_TRAINER)
+            lines = [_ONLY_EVALUATED] if self._has_left_evaluation_alone else list(_NO_TRAINER)
+        self._has_left_evaluation_alone = False
         has_other_rank = any(os.environ.get(name, "0") not in ("0", "-1") for name in _RANK_VARIABLES)
         if lines and self._process == os.getpid() and self._is_first_rank and not has_other_rank and sys.stderr:
             with suppress(OSError, ValueError):  # the script may have closed the stream

@@ -18,6 +18,8 @@ from wavelet.integrations import trl
 from wavelet.integrations.evaluation import EvaluationStep, ToolEvaluations
 from wavelet.integrations.tools import obstacle_of
 from wavelet.integrations.trainer_steps import is_defined_in, user_code
+from wavelet.waves.batch.layouts import Padding
+from wavelet.waves.batch.padding import find_sides, padding_ids_of
 
 
 def prediction_step(
@@ -35,7 +37,7 @@ def prediction_step(
         options = {"split": trl.split_pairs, **options}
     evaluations = ToolEvaluations.started_for(trainer, options)
     is_loss_only = bool(args[0] if args else kwargs.get("prediction_loss_only"))
-    if reason := _obstacle(trainer, is_loss_only=is_loss_only):
+    if reason := _obstacle(trainer, inputs, is_loss_only=is_loss_only):
         evaluations.note_plain_batch(reason)
         return plain_step(model, inputs, *args, **kwargs)
     step = EvaluationStep(
@@ -49,18 +51,26 @@ def prediction_step(
         return evaluations.run(step, inputs)
 
 
-def _obstacle(trainer: Any, *, is_loss_only: bool) -> str:
+def _obstacle(trainer: Any, inputs: Any, *, is_loss_only: bool) -> str:
     """Return why the step must run once and as it is, or an empty string."""
     if getattr(trainer.args, "predict_with_generate", False) and not is_loss_only:
         return GENERATES.text
     # A usual recipe for ROUGE decodes the best token at all positions, also where the label is -100.
-    if not is_loss_only and getattr(trainer.model, "can_generate", lambda: False)():
+    if not is_loss_only and getattr(trainer.model, "can_generate", lambda: False)() and _is_padded(trainer, inputs):
         return "a language model's predictions may be decoded together with their padding"
     if not is_defined_in(trainer._prepare_inputs, "transformers"):  # GRPO samples and rewards its completions there
         return "the trainer prepares its inputs in a way of its own, which may generate"
     if wrapper := obstacle_of(trainer.accelerator):
         return f"the trainer uses {wrapper}"
     return ""
+
+
+def _is_padded(trainer: Any, inputs: Any) -> bool:
+    """A batch on a GPU is not looked at, since the host would wait for it, and it gains nothing anyway."""
+    if trainer.args.device.type != "cpu":
+        return False
+    padding_ids = padding_ids_of(list(trainer.model.modules()))
+    return Padding(inputs, partial(find_sides, padding_ids=padding_ids)).real_share() < 1
 
 
 def _counting_labels_once(trainer: Any, plain_step: Callable[..., Any], inputs: Any) -> AbstractContextManager[Any]:

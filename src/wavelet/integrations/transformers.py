@@ -17,6 +17,7 @@ from wavelet.integrations.evaluation import OPTION, ToolEvaluations, split_optio
 from wavelet.integrations.extras import needing
 from wavelet.integrations.run import Run
 from wavelet.integrations.schedule_log import ScheduleLog
+from wavelet.integrations.summary import SUMMARY
 from wavelet.integrations.tools import (
     check_options,
     failure_to_start,
@@ -197,6 +198,7 @@ class WaveletMixin:
         """Evaluate a batch with skipping and the fast kernels."""
         plain_step = super().prediction_step  # type: ignore[misc]
         if not self._has_fast_evaluation:
+            SUMMARY.note_evaluation_left_alone()
             return plain_step(model, inputs, *args, **kwargs)
         return prediction_step(self, plain_step, model, inputs, *args, **kwargs)
 

@@ -39,7 +39,8 @@ def who_raised(error: Exception, suspect: str, where: str = "") -> str:
     """Return a reason that says what ``suspect`` has raised, or that Wavelet has, if the fault is its own."""
     culprit = "Wavelet's own code" if is_own_fault(error) else suspect
     first_line = str(error).partition("\n")[0]
-    return f"{culprit} raised {type(error).__name__}{where} ({first_line[:_MAX_MESSAGE]})"
+    message = first_line if len(first_line) <= _MAX_MESSAGE else f"{first_line[:_MAX_MESSAGE]}..."
+    return f"{culprit} raised {type(error).__name__}{where} ({message})"
 
 
 def fault_report(error: Exception) -> str:

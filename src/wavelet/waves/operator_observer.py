@@ -75,9 +75,9 @@ _ALIASES = frozenset({Tensor.data.__get__, Tensor.detach, torch.detach})  # type
 _ASSIGN_DATA = Tensor.data.__set__  # type: ignore[attr-defined]
 _GET_GRADIENT = Tensor.grad.__get__  # type: ignore[union-attr]
 _TO_NUMPY = frozenset({Tensor.numpy, Tensor.__array__})
-_LOOKED_INTO = WRITERS | BACKWARDS | _ALIASES | _TO_NUMPY | {*KIND_OF_FUNCTION, Tensor.__getitem__, _GET_GRADIENT}
-"""The functions whose arguments matter, beside any call with ``out=`` or ``inplace=True``."""
 _LEAD_TO_WRITES = WRITERS | _ALIASES | _TO_NUMPY | {_ASSIGN_DATA}
+_LOOKED_INTO = _LEAD_TO_WRITES | BACKWARDS | {*KIND_OF_FUNCTION, Tensor.__getitem__, _GET_GRADIENT}
+"""The functions whose arguments matter, beside any call with ``out=`` or ``inplace=True``."""
 
 
 def report(func: Any, args: Any, kwargs: dict[str, Any]) -> None:
@@ -142,6 +142,7 @@ class OperatorObserver:
     Attributes:
         written: The name of the first parameter that was written, or an empty string.
         has_assigned: Whether a line that runs for the first time has replaced the ``.data`` of a tensor.
+        swaps_data: Whether any line has replaced the ``.data`` of a tensor that is no activation, if only for a while.
         reads_gradient: Whether the forward has looked at the ``.grad`` of a parameter.
         writes_through_numpy: Whether the forward has changed a parameter through NumPy, which a check could not undo.
         kinds: The kinds of the called operators that rank, reorder, slide a window or count from the end.
@@ -171,6 +172,7 @@ class OperatorObserver:
         self._with_numpy: list[tuple[Tensor, Tensor]] = []  # parameters that NumPy may write to, each with a copy
         self.written = ""
         self.has_assigned = False
+        self.swaps_data = False
         self.reads_gradient = False
         self.writes_through_numpy = False
         self.kinds: set[str] = set()
@@ -218,6 +220,8 @@ class OperatorObserver:
             raise Refused(*OWN_BACKWARD)
         elif func in _ALIASES and args:
             self._note_parameter(args[0])
+        elif func == _ASSIGN_DATA:
+            self.swaps_data |= args[0].grad_fn is None and not is_converting_module()
         elif func == _GET_GRADIENT:
             self.reads_gradient |= isinstance(args[0], nn.Parameter) and not is_converting_module()
         elif func in _TO_NUMPY and has_own_storage(args[0]) and self._is_parameter(storage_id(args[0])):

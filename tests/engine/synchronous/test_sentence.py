@@ -63,6 +63,14 @@ def test_a_loss_that_wraps_the_forward_is_told_so():
 
     assert "the loss function replaces the model's method 'forward'" in str(schedule_of(wrapping, texts()))
 
+    model = Text()
+    with wavelet.Wavelet(model, None, wrapping) as engine:
+        engine.backward(texts())
+        assert "if the loss puts it back, later batches are not affected" in str(engine.schedule)
+        engine.backward(texts(1))
+        assert engine.schedule.computed < 1
+        assert "replaces" not in str(engine.schedule)
+
 
 def test_a_cause_that_also_stops_the_kernels_is_printed_once():
     cause = "the loss function runs a backward of its own"

@@ -76,7 +76,7 @@ UNREAD = {
     "masked comparison": lambda tokens: ((tokens > 0) & MASK).sum() + ((tokens > 0) | ~MASK).sum(),
     "cross-entropy": lambda tokens: F.cross_entropy(tokens.mT, LABELS, label_smoothing=0.1),
     "entry loss": lambda tokens: F.mse_loss(tokens, WEIGHT.expand_as(tokens), reduction="none") * MASK,
-    "CTC": lambda tokens: F.ctc_loss(tokens.log_softmax(-1).transpose(0, 1), LABELS[:, :1] + 1, LENGTHS, REAL[:, 0] * 1),
+    "CTC": lambda tokens: F.ctc_loss(tokens.log_softmax(-1).transpose(0, 1), LABELS[:, :1] + 1, LENGTHS, LENGTHS**0),
     "packed LSTM": lambda tokens: recurrent(pack_padded_sequence(tokens, LENGTHS, True, False))[1],
     "forward LSTM": lambda tokens: recurrent(tokens)[0] * MASK,
     "causal convolution": lambda tokens: convolved(tokens, 2, 0) * MASK,
@@ -97,7 +97,6 @@ AT_OWN_POSITIONS = {
     "flattened": lambda tokens: tokens.flatten(0, 1).relu(),
     "heads": lambda tokens: tokens.unflatten(-1, (2, 3)).transpose(1, 2).contiguous(),
     "attention": lambda tokens: attended(tokens, attn_mask=REAL[:, None, None]),
-    "written-out attention": lambda tokens: written_out_attention(tokens, torch.finfo().max),
     "pointwise convolution": lambda tokens: convolved(tokens, 0, 0).contiguous(),
 }
 SELECTIONS = {

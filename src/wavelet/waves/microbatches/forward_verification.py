@@ -121,6 +121,9 @@ class ForwardVerification:
             for change, differs in self._state.changed_on_gpu(only_buffers=False):
                 changes.add(differs, partial(_refuse_change, change.name))
             changes.read()
+        if self._observer.swaps_data:
+            text = "the forward replaces the .data of a tensor, which the backward of another microbatch may read"
+            raise Refused(Code.CHANGES_STATE, text, scope=Scope.THIS_BATCH)
 
         require_checked_operators(graph, self._verdict.operators, added, self._observer.kinds)
         with without_dispatch_modes():  # dispatch modes cannot handle the Python numbers that a graph has saved

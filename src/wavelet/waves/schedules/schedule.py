@@ -23,7 +23,10 @@ _CONCLUSIONS = {
     r"microbatches would not be faster": "this batch should be fastest without splitting",
     r"nothing is skipped because": "no further tokens are skipped because",
     r"activations that would be skipped": r"\g<0>, such as those of the padding",
-    r"the forward changes 'forward'": "the loss function replaces the model's method 'forward'",
+    r"the forward changes ('(?:[^']*\.)?forward')": (
+        r"the loss function replaces the model's method \1 (if the loss puts it back, later batches are not affected, "
+        r"and otherwise replace it once, before training)"
+    ),
     rf"{_AT_START}([^;]+)(?:; [^;]+ is off because the batch could not be audited, as \1(?=;|$)){{2,}}": (
         r"\1, so the faster kernels could not be audited either"
     ),
@@ -34,7 +37,7 @@ Saved states hold the findings, so they are reworded only for printing.
 """
 WHOLE_BY_OPTIONS = "the options ask for whole batches"
 _PASSED = "the gradient check passed"
-_WOULD_NOT_PAY = ("microbatches would not be faster", "too few tokens can be skipped")
+_WOULD_NOT_PAY = ("microbatches would not be faster", "too few tokens can be skipped", "in a batch of this size")
 """Findings that are not printed if the batch gains anyway, since the user cannot act on them."""
 
 

@@ -7,7 +7,8 @@
 3. An operator without a rule has read the padding, so a missing rule costs speed and never a result.
 
 For example, the scores ``[3, 5, ?]`` end with a made-up value. Their maximum is made up, even if ``?`` is 0. With the
-mask ``[0, 0, -10000]`` added, the last score is `MASKED`. The maximum is then 5 for both -5000 and -20000, and is known.
+mask ``[0, 0, -10000]`` added, the last score is `MASKED`. The maximum is 5 for both -5000 and -20000, so it is
+known.
 """
 
 from __future__ import annotations

@@ -289,8 +289,9 @@ class FastPath:
     def _shadows_for(self, batch: Any) -> Iterator[None]:
         """Surround a forward with `Shadows` if it is an evaluation that skips tokens.
 
-        An audit's run is compared with the plain loop, and needs them only to find the arbitrary entries of its results.
-        A forward whose tokens all stay packed is spared their host time. If it makes up values after all, it is repeated.
+        An audit's run is compared with the plain loop, and needs them only to find the arbitrary entries of its
+        results. A forward whose tokens all stay packed is spared their host time. If it makes up values after all, it
+        is repeated.
         """
         if not (self.evaluates and self.skips):
             yield

@@ -33,12 +33,21 @@ from wavelet._utils._torch.interception import without_modes
 from wavelet._utils._torch.tensors import GROUPED_PRODUCT, base_of, tree_leaves, version_of
 from wavelet._utils.blame import delegate
 from wavelet.devices.host import send
-from wavelet.devices.quantized import has_packed_weight
+from wavelet.devices.quantized import has_packed_weight, is_of_quantized_module
 from wavelet.waves.batch.layouts import Layout, Padding
 from wavelet.waves.kernels.registry import multiply
-from wavelet.waves.ledger import FUSED_HEADS, NEEDS_SKIPPED, PACKED_ATTENTION, PREFIXES, QUANTIZED, SELECTION, Ledger
+from wavelet.waves.ledger import (
+    FUSED_HEADS,
+    NEEDS_SKIPPED,
+    PACKED_ATTENTION,
+    PREFIXES,
+    QUANTIZED,
+    SELECTION,
+    TOKENS,
+    Ledger,
+)
 from wavelet.waves.operator_observer import is_write
-from wavelet.waves.refusal import Code
+from wavelet.waves.refusal import Code, Refusal
 from wavelet.waves.shadows.mode import EXPORTS
 from wavelet.waves.skipping import arranging, experts, quantized
 from wavelet.waves.skipping.arguments import (
@@ -69,6 +78,9 @@ from wavelet.waves.skipping.uses import PaddingUses
 _LINEAR = {F.linear, torch.addmm, *MATRIX_PRODUCTS}
 _CUTS = operators_named("narrow", "split", "chunk", "tensor_split")
 _GATHERS = operators_named("gather", "take_along_dim", "index_select", "select")
+_QUANTIZED_BY_TORCH = Refusal(
+    Code.NOT_FASTER, "the layers are quantized with torch.ao.quantization, whose operators cannot skip tokens"
+)
 
 
 class Skipping(TokenWise):
@@ -221,6 +233,8 @@ class Skipping(TokenWise):
     def _count(self, func: Any, args: Any, result: Any) -> None:
         if func in PRODUCTS:
             self.ledger.count_unskipped(multiplications(func, args, result))
+        elif is_of_quantized_module(func):
+            self.ledger.decline(TOKENS, _QUANTIZED_BY_TORCH)
 
     def _pass_on(self, func: Any, args: Any, kwargs: Any, result: Any) -> Any:
         outputs = result if type(result) in (list, tuple) and result else (result,)

@@ -42,8 +42,10 @@ from wavelet.waves.skipping.gpu_cost import GpuWorkload
 from wavelet.waves.skipping.verdict import GUESSES
 
 TOO_FEW_TOKENS = Refusal(Code.TOO_LITTLE_TO_SKIP, "too few tokens can be skipped", TOKENS, Scope.UNTIL_RETRY)
+TOO_FEW_FOR_SIZE = TOO_FEW_TOKENS._replace(text="too few tokens can be skipped to gain in a batch of this size")
 _NO_PADDING = "too few tokens can be skipped, as the batch shows no padding in the shape (samples, tokens)"
 _OUT_OF_ORDER = "no linear layer gets the padded tokens in their order and with the samples first"
+_NO_LINEAR_LAYER = "the forward has no linear layer of a kind that can skip tokens"
 _MAX_REPEATED = 0.03
 """The share of the linear layers' work which selecting tokens may waste, where all of them are needed later."""
 _WITH_DROPOUT = 0.93
@@ -242,10 +244,12 @@ def _why_too_little(path: FastPath, gain: SkippingGain) -> Refusal:
     """Return the refusal for a check whose forward has skipped too little."""
     if path.verdict.ignores_padding:
         declined = path.ledger.declined.get(TOKENS)
-        return TOO_FEW_TOKENS._replace(text=_OUT_OF_ORDER if declined is None else declined.text)
+        if declined is not None:
+            return TOO_FEW_TOKENS._replace(text=declined.text)
+        return TOO_FEW_TOKENS._replace(text=_OUT_OF_ORDER if path.ledger.products.total else _NO_LINEAR_LAYER)
     if gain.real_share() == 1 and not path.ledger.has_padding:
         return TOO_FEW_TOKENS._replace(text=_NO_PADDING)
-    return TOO_FEW_TOKENS
+    return TOO_FEW_TOKENS if gain.pays() else TOO_FEW_FOR_SIZE
 
 
 def _note_parts(

@@ -2,6 +2,8 @@
 
 import copy
 import gc
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import numpy
@@ -11,7 +13,9 @@ from torch import nn
 from torch.nn import functional as F
 
 import wavelet
+from tests.support.logs import Log
 from tests.support.texts import WORDS, Text, classify, logits, next_token, pooled, texts
+from wavelet.engine.synchronous.evaluation import runtime
 from wavelet.waves.batch import cost
 from wavelet.waves.batch.cost import SHORT_EVALUATION
 
@@ -125,6 +129,33 @@ def test_a_result_for_each_token_is_whole_unless_the_labels_ignore_the_padding(f
         assert evaluator.schedule.computed < 1
 
 
+MIXING_HEADS = {
+    "a sum from the end": lambda scores: torch.ones(scores.size(1), scores.size(1)).triu() @ scores,
+    "a convolution": lambda scores: F.avg_pool1d(scores.mT, 3, 1, 1).mT.contiguous(),
+    "a roll": lambda scores: scores.roll(-1, 1),
+    "a mean in the last column": lambda scores: torch.cat(
+        [scores[:, 0, : scores.size(1) - 1], scores.mean((1, 2))[:, None]], 1
+    ),
+}
+
+
+@pytest.mark.parametrize("finder", ["shadows", "audit"])
+@pytest.mark.parametrize("head", MIXING_HEADS)
+def test_labels_excuse_nothing_after_a_head_that_mixes_positions(head, finder, monkeypatch):
+    def function(model, batch):
+        return MIXING_HEADS[head](weighted(model, batch))
+
+    def batch_at(seed):
+        batch = texts(seed)
+        reads = torch.full((12,), int(finder == "audit" or seed == 2))
+        return {**batch, "labels": torch.full_like(batch["labels"], -100), "reads": reads}
+
+    if finder == "audit":
+        monkeypatch.setattr("wavelet.waves.shadows.mode.Shadows.verify_survivors", lambda _: None)
+    schedules = evaluated_like_plain(Text().eval(), function, map(batch_at, range(3)))
+    assert skipping_in(schedules) == [finder == "shadows", finder == "shadows", False]
+
+
 def test_padding_whose_logits_predict_a_label_is_computed():
     model, batch = Text().eval(), texts(padding="left")
     evaluator = wavelet.Evaluator(model, logits)
@@ -149,6 +180,8 @@ LATE_READS = {
     "a shape": lambda scores: len(scores.masked_select(scores > 0.5)),
     "a comparison": lambda scores: (scores > 1e6).sum(),
     "a class that is never predicted": lambda scores: (scores.argmax(-1) == 1000).sum(),
+    "an equality of tensors": lambda scores: torch.equal(scores, scores + 1),
+    "a maximum that the padding loses": lambda scores: F.pad(scores.tanh(), (0, 0, 0, 1), value=2.0).amax(1),
     "a random draw": lambda scores: 0 * torch.normal(scores.sum(1)),
 }
 
@@ -404,6 +437,96 @@ def test_a_function_that_prints_does_so_once_for_each_batch(capsys):
     assert "prints" in str(evaluator.schedule)
     evaluator(texts(size=9))
     assert capsys.readouterr().out == "12\n9\n"
+
+
+def test_the_callers_batch_gets_the_functions_edits_once():
+    def function(model, batch):
+        text, notes = batch
+        notes.scores = pooled(model, text)
+        notes.counts += 1
+        if seed == 2:  # a check would refuse this write
+            text["labels"].data.add_(1)
+        text["renamed"] = text.pop("classes")
+        batch.append("seen")
+
+    def batch_at(seed):
+        return [texts(seed), SimpleNamespace(counts=numpy.zeros(12))]
+
+    model = Text().eval()
+    evaluator = wavelet.Evaluator(model, function)
+    for seed in range(3):
+        found, wanted = batch_at(seed), batch_at(seed)
+        classes = found[0]["classes"]
+        evaluator(found)
+        function(model, wanted)
+        torch.testing.assert_close((found[0], vars(found[1])), (wanted[0], vars(wanted[1])))
+        assert found[0]["renamed"] is classes
+        assert found[2:] == ["seen"]
+        assert evaluator.schedule.computed < 1
+
+
+@pytest.mark.parametrize("first", ["a plain call", "a check"])
+@pytest.mark.parametrize("num_evaluators", [1, 2])
+def test_a_second_thread_waits_for_its_turn(first, num_evaluators, monkeypatch):
+    class AnnouncingLock:
+        """Tells the first thread that the second has arrived."""
+
+        def __init__(self):
+            self.lock = threading.RLock()
+
+        def __enter__(self):
+            if has_started():
+                has_arrived.set()
+            self.lock.acquire()
+
+        def __exit__(self, *_):
+            self.lock.release()
+
+    class Pausing(Text):
+        def forward(self, ids, mask):
+            if not has_started():
+                start_second()
+                assert has_arrived.wait(60)
+            return super().forward(ids, mask)
+
+    def function(model, batch):
+        sizes.append(len(batch["ids"]))
+        return pooled(model, batch)
+
+    second, sizes, has_arrived = Log(), [], threading.Event()
+    of_second = texts(1, size=9)
+    monkeypatch.setattr(cost, "SHORT_EVALUATION", int(first == "a plain call"))
+    model = Pausing().eval()
+    monkeypatch.setitem(runtime._LOCKS, model, AnnouncingLock())
+    evaluators = [wavelet.Evaluator(model, function) for _ in range(num_evaluators)]
+    with ThreadPoolExecutor(1) as pool:
+
+        def has_started():
+            return len(second) > 0
+
+        def start_second():
+            second.append(None)
+            second.append(pool.submit(evaluators[-1], of_second))
+
+        found = evaluators[0](texts()), second[1].result()
+    torch.testing.assert_close(found, (pooled(model, texts()), pooled(model, of_second)))
+    assert sizes == [12, 9]
+    evaluators[0](texts(2))
+    assert evaluators[0].schedule.computed < 1
+
+
+@pytest.mark.filterwarnings("ignore:.*(quantiz|reduce_range)")
+def test_layers_that_torch_has_quantized_are_named_as_the_cause():
+    model = nn.Sequential(nn.Embedding(WORDS, 8, padding_idx=0), nn.Linear(8, 8)).eval()
+    model = torch.ao.quantization.quantize_dynamic(model, {nn.Linear})
+    schedules = evaluated_like_plain(model, lambda model, batch: model(batch["ids"])[:, 0], map(texts, range(2)))
+    assert "quantized" in schedules[-1].reason
+
+
+def test_a_model_without_linear_layers_is_not_said_to_have_them_out_of_order():
+    model = nn.Sequential(nn.Embedding(WORDS, 8, padding_idx=0), nn.LayerNorm(8)).eval()
+    schedules = evaluated_like_plain(model, lambda model, batch: model(batch["ids"])[:, 0], map(texts, range(2)))
+    assert "has no linear layer" in schedules[-1].reason
 
 
 def test_a_closed_evaluator_keeps_its_audit():

@@ -32,7 +32,7 @@ from wavelet.waves.refusal import Code, Feature, Refusal, Scope
 from wavelet.waves.skipping.fast_path import FastPath
 from wavelet.waves.skipping.gain import SkippingGain
 from wavelet.waves.skipping.masks import takes_mask
-from wavelet.waves.skipping.skipper import TOO_FEW_TOKENS, Skipper, SkipRequest
+from wavelet.waves.skipping.skipper import TOO_FEW_FOR_SIZE, Skipper, SkipRequest
 from wavelet.waves.skipping.verdict import SkipVerdict
 from wavelet.waves.stored import ByKind
 
@@ -380,7 +380,7 @@ class FastPaths:
             self.check_if_due(context, retry)
         verdict.checks.count_batch()
         if verdict.refusal is None and self._has_too_little_padding(context):
-            return TOO_FEW_TOKENS
+            return TOO_FEW_FOR_SIZE
         return (
             verdict.refusal
             or self._never_gains_on_gpu(context, split, verdict)
