@@ -29,7 +29,7 @@ class Evaluator(Generic[_Result]):
 
     Results equal the plain loop's up to rounding, with one exception: per-token outputs hold arbitrary values at
     padding whose label is -100. Keep one evaluator for all epochs, since its first two batches run without
-    optimizations, and its third is checked and audited.
+    optimizations, and its third is checked and audited. Calls from several threads take turns.
 
     Args:
         model: Any module. It needs no trainable weight, and an open engine may be training it. Its mode is not changed.
@@ -45,14 +45,13 @@ class Evaluator(Generic[_Result]):
             raise ValueError(f"model is a {type(model).__name__}: it must be a torch.nn.Module.")
         if not callable(function):
             raise ValueError(f"function is a {type(function).__name__}: it must take the model and a batch.")
-        self._model = model
         self._function = partial(function, model)
         self._code = UserCode.of(function)
         self._evaluation = EvaluationRuntime(model, Tuning.for_evaluation({}))
 
     def __call__(self, batch: Any) -> _Result:
         """Move a batch to the model's device, as `Wavelet.step` does, and return the function's result for it."""
-        weight = next(self._model.parameters(), None)
+        weight = self._evaluation.first_weight()
         if weight is not None and not weight.is_meta:
             batch = move(batch, weight.device)
         with torch.no_grad():

@@ -2,7 +2,8 @@
 
 from ..mutant import Mutant
 
-SHADOWS, FAST_PATH = "waves/shadows.py", "waves/skipping/fast_path.py"
+SHADOWS, RULES, IGNORED = (f"waves/shadows/{name}.py" for name in ("mode", "rules", "ignored"))
+FAST_PATH = "waves/skipping/fast_path.py"
 CHOOSER = "engine/synchronous/evaluation/chooser.py"
 GUARD = "engine/synchronous/effects/guard.py"
 REWRITTEN = "engine/synchronous/features/rewritten.py"
@@ -10,22 +11,101 @@ REWRITTEN = "engine/synchronous/features/rewritten.py"
 TESTS = "tests/engine/synchronous/evaluation/test_evaluator.py"
 LATE = f"{TESTS}::test_one_batch_that_reads_its_padding_without_a_new_line_of_code_is_computed_whole"
 BUFFERS = f"{TESTS}::test_buffers_get_the_plain_loops_bits"
+RULE_TESTS = "tests/waves/shadows/test_rules.py"
+LOSES = f"{RULE_TESTS}::test_a_selection_reads_a_candidate_that_loses"
+ELSEWHERE = f"{RULE_TESTS}::test_no_label_excuses_made_up_values_at_other_positions"
+SWAPS = "tests/waves/test_awaited.py"
 
 MUTANTS = [
     Mutant("evaluation-survivors", FAST_PATH, "self.ledger.verify_surviving_tensors()", "pass", f"{LATE}[a tensor]"),
-    Mutant("evaluation-number", SHADOWS, "result != shadow_result", "False", f"{LATE}[a number]"),
+    Mutant("evaluation-number", SHADOWS, "marks is None or reaches_python", "False", f"{LATE}[a number]"),
+    Mutant("evaluation-equal", SHADOWS, " or reaches_python", "", f"{LOSES}[equal]"),
     Mutant("evaluation-export", "waves/skipping/operators.py", "func in EXPORTS and", "False and", f"{LATE}[a list]"),
-    Mutant("evaluation-write", SHADOWS, "self._copy_storage_of(target, paddings)", "pass", f"{LATE}[a write]"),
     Mutant(
-        "evaluation-shape", SHADOWS, "_geometry_of(result) != _geometry_of(shadow_result)", "False", f"{LATE}[a shape]"
+        "evaluation-write",
+        SHADOWS,
+        "if output is not None:",
+        "if output is not None and not call.written:",
+        f"{LATE}[a write]",
     ),
-    Mutant("evaluation-draw", SHADOWS, "_draws_random_numbers(func) or ", "", f"{LATE}[a random draw]"),
-    Mutant("evaluation-ordering", SHADOWS, "name not in _ORDERINGS and ", "", f"{LATE}[a comparison]"),
-    Mutant("evaluation-classes", SHADOWS, "name in _EQUALITIES", "False", f"{LATE}[a class that is never predicted]"),
+    Mutant(
+        "evaluation-shape",
+        RULES,
+        "if of_selectors and call.name not in _SELECT_ENTRY_BY_ENTRY:\n        return None",
+        "if call.name == 'masked_select':\n        return uniform(KNOWN)",
+        f"{LATE}[a shape]",
+    ),
+    Mutant(
+        "evaluation-draw",
+        RULES,
+        "None if rule is None else rule(call)",
+        "uniform(KNOWN) if rule is None else rule(call)",
+        f"{LATE}[a random draw]",
+    ),
+    Mutant(
+        "evaluation-ordering",
+        RULES,
+        "return _pointwise if torch",
+        "return (lambda _: uniform(KNOWN)) if torch",
+        f"{LATE}[a comparison]",
+    ),
+    Mutant("evaluation-classes", RULES, "labels < 0", "labels == labels", f"{LATE}[a class that is never predicted]"),
+    Mutant(
+        "evaluation-indexes",
+        RULES,
+        "if all(call.holds_indexes(tensor) for tensor, _ in call.marked):",
+        "if True:",
+        f"{LOSES}[equality]",
+    ),
+    Mutant("evaluation-halved-mask", RULES, "(0.5, 2)", "(1, 2)", f"{LOSES}[a huge offset of all]"),
+    Mutant("evaluation-doubled-mask", RULES, "(0.5, 2)", "(0.5, 0.6)", f"{LOSES}[a huge positive offset of all]"),
+    Mutant("evaluation-removed-mask", RULES, "(sizes >= own_sizes)", "True", f"{LOSES}[a mask that is taken away]"),
+    Mutant(
+        "evaluation-position",
+        IGNORED,
+        "(marks != allowed)",
+        "(allowed == KNOWN)",
+        f"{ELSEWHERE}[a mean in the last column]",
+    ),
+    Mutant(
+        "evaluation-views",
+        SHADOWS,
+        "shadow.views.append(weakref.ref(view))",
+        "pass",
+        f"{ELSEWHERE}[a view of the last token]",
+    ),
+    Mutant(
+        "deferred-assigned-weight",
+        "waves/awaited.py",
+        "func == _ASSIGN_DATA",
+        "False",
+        f"{SWAPS}::test_in_evaluation[data]",
+    ),
+    Mutant(
+        "deferred-uncounted-write",
+        "waves/awaited.py",
+        "owners is not None and",
+        "False and",
+        f"{SWAPS}::test_in_evaluation[copy to a plain tensor]",
+    ),
+    Mutant(
+        "deferred-swapped-tensor",
+        "waves/skipping/postponed.py",
+        'to read"\n                self._ledger.note(Code.WRITES_IN_PLACE, text, self._part)\n            if',
+        'to read"\n            if',
+        f"{SWAPS}::test_in_evaluation[swap_tensors]",
+    ),
+    Mutant(
+        "microbatches-swapped-data",
+        "waves/microbatches/forward_verification.py",
+        "raise Refused(Code.CHANGES_STATE, text,",
+        "Refused(Code.CHANGES_STATE, text,",
+        f"{SWAPS}::test_in_training[data of a plain tensor]",
+    ),
     Mutant(
         "evaluation-kernel",
         SHADOWS,
-        "self._compare(result, kernel(*self._shadow_of(args)), paddings)",
+        "self._mark(output, marks_after_attention(kernel, list(heads), filled), layouts)",
         "pass",
         f"{TESTS}::test_so_is_one_whose_padding_reaches_a_real_token_through_the_attention_kernel",
     ),

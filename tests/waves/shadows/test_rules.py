@@ -125,7 +125,7 @@ SELECTIONS = {
     "a huge positive offset of all": lambda values: (values + 1e4).amax(1),
     "a small mask": lambda values: hidden(values, 50).amax(1),
     "a mask of the wrong sign": lambda values: hidden(values).amin(1),
-    "a mask that is taken away": lambda values: (hidden(values, 1e6) + 0.999e6 * ~MASK).amax(1),
+    "a mask that is taken away": lambda values: (hidden(values, 1e6) + 0.99e6 * ~MASK).amax(1),
     "the order of masked tokens": lambda values: hidden(values).argsort(1),
 }
 AT_OTHER_POSITIONS = {

@@ -17,7 +17,7 @@ from torch.nn import functional as F
 
 from wavelet.waves.batch.layouts import Layout
 from wavelet.waves.batch.rows import fields_of
-from wavelet.waves.shadows.marks import KNOWN, MIXED, marks_of_tokens
+from wavelet.waves.shadows.marks import KNOWN, MIXED, marks_of_tokens, with_dims
 
 _IGNORE_INDEX = -100
 """The default of torch's cross-entropy, which all common collators pad their labels with."""
@@ -41,7 +41,7 @@ class IgnoredPositions:
     def __bool__(self) -> bool:
         return bool(self._by_shape)
 
-    def allowed_marks(self, shape: torch.Size, layouts: Collection[Layout]) -> list[Tensor]:
+    def _allowed_marks(self, shape: torch.Size, layouts: Collection[Layout]) -> list[Tensor]:
         """Return the made-up marks that a result may have, once for each way in which its shape can hold the tokens.
 
         Each broadcasts to the shape. ``layouts`` are those whose made-up values have reached the result.
@@ -57,12 +57,12 @@ class IgnoredPositions:
         shifted = marks[:, :-1]
         forms = [marks, shifted, marks.flatten(), shifted.flatten()]
         fitting = [form for form in forms if shape[: form.dim()] == form.shape]
-        allowed = [form[(..., *[None] * (len(shape) - form.dim()))] for form in fitting]
+        allowed = [with_dims(form, len(shape)) for form in fitting]
         if len(shape) == _DIMENSIONS_WITH_HEADS and shape[::2] == grid:
             allowed.append(marks[:, None, :, None])
         return allowed
 
     def cover(self, marks: Tensor, layouts: Collection[Layout]) -> bool:
         """Whether a result with these marks may hold all of its made-up entries."""
-        allowed_marks = self.allowed_marks(marks.shape, layouts)
+        allowed_marks = self._allowed_marks(marks.shape, layouts)
         return any(not ((marks != allowed) & (marks != KNOWN)).any() for allowed in allowed_marks)

@@ -53,13 +53,18 @@ def merged(operands: Sequence[Tensor]) -> Tensor:
     return reduce(_merged_pair, operands)
 
 
-def merged_along(marks: Tensor, dims: Sequence[int]) -> Tensor:
+def merged_along(marks: Tensor, dims: list[int]) -> Tensor:
     """Return the marks of entries that depend on all entries along some dimensions, which get the size 1."""
     highest = marks.amax(dims, keepdim=True)
     if torch.equal(highest, marks.amin(dims, keepdim=True)):  # as along the features
         return highest
     lowest_position = torch.where(marks > MASKED, marks, highest).amin(dims, keepdim=True)
     return highest.masked_fill(lowest_position != highest, MIXED)
+
+
+def with_dims(marks: Tensor, num_dims: int) -> Tensor:
+    """Append dimensions of size 1, so that the marks of tokens broadcast over their features."""
+    return marks.reshape(*marks.shape, *[1] * (num_dims - marks.dim()))
 
 
 def _merged_pair(first: Tensor, second: Tensor) -> Tensor:

@@ -34,7 +34,7 @@ from wavelet._utils.blame import delegate
 from wavelet.waves.batch.layouts import Layout
 from wavelet.waves.shadows.calls import MarkedCall, tensors_among
 from wavelet.waves.shadows.ignored import IgnoredPositions
-from wavelet.waves.shadows.marks import DTYPE, KNOWN, has_made_up, marks_of_tokens, uniform
+from wavelet.waves.shadows.marks import DTYPE, KNOWN, has_made_up, marks_of_tokens, uniform, with_dims
 from wavelet.waves.shadows.rules import gives_indexes, marks_after, marks_after_attention
 
 EXPORTS = frozenset(
@@ -120,7 +120,7 @@ class Shadows(EagerDispatchMode):
     def add(self, dense: Tensor, layout: Layout) -> None:
         """Give a shadow to a tensor of shape (samples, tokens, ...) whose skipped tokens hold made-up values."""
         with self._paused():
-            marks = marks_of_tokens(layout).view(*layout.grid, *[1] * (dense.dim() - 2))
+            marks = with_dims(marks_of_tokens(layout), dense.dim())
             if (earlier := self._marks_of(dense)) is not None:  # attention's output may have read made-up keys
                 marks = torch.where(marks == KNOWN, earlier, marks)
             self._mark(dense, marks, {layout})
@@ -147,8 +147,9 @@ class Shadows(EagerDispatchMode):
         """Return which entries of a result are made up, if rule 4 allows all of them; otherwise None."""
         with self._paused():
             marks = self._marks_of(result)
-            is_allowed = marks is not None and self._ignored.cover(marks, self._layouts_in([result]))
-            return marks != KNOWN if marks is not None and is_allowed else None
+            if marks is None or not self._ignored.cover(marks, self._layouts_in([result])):
+                return None
+            return marks != KNOWN
 
     def verify_export(self, tensor: Tensor) -> None:
         """Apply rule 3 to a tensor that is passed to one of `EXPORTS`."""

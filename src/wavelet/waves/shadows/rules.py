@@ -21,7 +21,7 @@ import torch
 from torch import Tensor
 
 from wavelet.waves.shadows.calls import MarkedCall, tensors_among
-from wavelet.waves.shadows.marks import KNOWN, MASKED, MIXED, merged, merged_along, mixed_where, uniform
+from wavelet.waves.shadows.marks import KNOWN, MASKED, MIXED, merged, merged_along, mixed_where, uniform, with_dims
 
 Marks = Tensor | tuple[Tensor, ...]
 """Marks that broadcast to each result of a call, or a tuple with such marks for each."""
@@ -55,7 +55,7 @@ def gives_indexes(call: MarkedCall) -> bool:
     """Whether the made-up integers among a call's results are indexes, such as predicted classes."""
     if call.name in _FIND_INDEXES:
         return all(tensor.is_floating_point() for tensor, _ in call.marked)
-    keeps_values = call.name in _MOVES or call.name in _COPIES
+    keeps_values = call.name in _COPIES or (call.name in _MOVES and not _marks_of_selectors(call))
     return keeps_values and all(call.holds_indexes(tensor) for tensor, _ in call.marked)
 
 
@@ -229,7 +229,7 @@ def _lookup(call: MarkedCall) -> Tensor | None:
     marks = call.marks(ids)
     if marks is None:
         return call.marks_or_known(table)[ids]
-    return marks[(..., *[None] * (table.dim() - 1))] if len(call.marked) == 1 else None
+    return with_dims(marks, marks.dim() + table.dim() - 1) if len(call.marked) == 1 else None
 
 
 def _reduction(call: MarkedCall) -> Tensor | None:

@@ -33,7 +33,7 @@ class BatchEdits:
 
         ``ordinary`` computes the deferred tensors in such a value.
         """
-        stored = []
+        stored: list[Any] = []
         for path, (part, before) in self._parts.items():
             after = _entries_of(part)
             new_keys = [key for key, value in after.items() if value is not before.get(key, _ABSENT)]

@@ -111,6 +111,11 @@ class EvaluationRuntime:
                 self._code = UserCode(None)
             return plain()
 
+    def first_weight(self) -> nn.Parameter | None:
+        """Return the model's first parameter. That waits for other threads, whose checks refill the model's tables."""
+        with self._lock:
+            return next(self.module.parameters(), None)
+
     def release_memory(self) -> None:
         """Stop keeping freed memory for reuse, until the next batch."""
         with self._lock:
@@ -129,7 +134,7 @@ class EvaluationRuntime:
             return None
         if not self._tuning.has_fast_path:
             return _NOT_WANTED
-        weight = next(self.module.parameters(), None)
+        weight = self.first_weight()
         return NOT_ON_CPU if weight is None or not weight.is_cpu else None
 
     def _offer(self, batch: Any) -> bool:
@@ -160,7 +165,8 @@ class EvaluationRuntime:
         with ExitStack() as stack:
             for module in self._runner.workspace.model.above_embeddings():
                 if hasattr(type(module), "generate"):
-                    refusing = partial(_refuse_generation, threading.get_ident(), module.generate)
+                    generate: Any = module.generate
+                    refusing = partial(_refuse_generation, threading.get_ident(), generate)
                     stack.enter_context(replaced_attributes(module, generate=refusing))
             result = with_ordinary_tensors(_call_outside_inference_mode(self._function, batch))
         with without_modes():
