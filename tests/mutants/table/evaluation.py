@@ -91,8 +91,8 @@ MUTANTS = [
     Mutant(
         "deferred-swapped-tensor",
         "waves/skipping/postponed.py",
-        'to read"\n                self._ledger.note(Code.WRITES_IN_PLACE, text, self._part)\n            if',
-        'to read"\n            if',
+        "memory_of(tensor) != memory",
+        "False",
         f"{SWAPS}::test_in_evaluation[swap_tensors]",
     ),
     Mutant(

@@ -19,6 +19,11 @@ SIZES = "engine/synchronous/inside/sizes.py"
 EVALUATION = "engine/synchronous/evaluation/chooser.py"
 
 EXEMPTIONS = [
+    Exemption(
+        "engine/synchronous/evaluation/runtime.py",
+        "raise Refused(*_INFERENCE_TENSOR)",
+        "It only rewords an error, after which the batch runs plainly anyway.",
+    ),
     Exemption(EVALUATION, "BatchChoice.plain(context.batch, _WHOLE)", "The fast path is added to this choice."),
     Exemption(EVALUATION, "BatchChoice.plain(context.batch, refusal)._replace", REPORTS),
     Exemption(

@@ -80,10 +80,8 @@ class CallContext:
                 # Even a forward that must run to its end cannot go on, since it would read freed memory.
                 text = "the forward frees a weight that a skipping layer has yet to read"
                 raise Refused(Code.WRITES_IN_PLACE, text, self._part)
-            if memory_of(tensor) != memory:
-                text = "the forward swaps a tensor that a skipping layer has yet to read"
-                self._ledger.note(Code.WRITES_IN_PLACE, text, self._part)
-            if version_of(tensor) != version or tensor.requires_grad != requires_grad:
+            is_swapped = memory_of(tensor) != memory
+            if version_of(tensor) != version or tensor.requires_grad != requires_grad or is_swapped:
                 text = "the forward changes a tensor that a skipping layer has yet to read"
                 self._ledger.note(Code.WRITES_IN_PLACE, text, self._part)
 

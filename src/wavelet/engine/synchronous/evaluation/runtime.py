@@ -13,6 +13,7 @@ import torch
 from torch import nn
 
 from wavelet._utils._torch.interception import current_mode, without_modes
+from wavelet._utils._torch.tensors import needs_inference_mode
 from wavelet._utils.attributes import replaced_attributes
 from wavelet._utils.blame import delegate
 from wavelet.devices import make_own_device
@@ -182,7 +183,7 @@ def _call_outside_inference_mode(function: Callable[[Any], Any], batch: Any) -> 
     try:
         return delegate(function, batch)
     except RuntimeError as error:
-        if "inference tensor outside InferenceMode" in str(error):
+        if needs_inference_mode(error):
             raise Refused(*_INFERENCE_TENSOR) from None
         raise
 
