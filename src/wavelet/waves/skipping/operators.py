@@ -33,13 +33,22 @@ from wavelet._utils._torch.interception import without_modes
 from wavelet._utils._torch.tensors import GROUPED_PRODUCT, base_of, tree_leaves, version_of
 from wavelet._utils.blame import delegate
 from wavelet.devices.host import send
-from wavelet.devices.quantized import has_packed_weight
+from wavelet.devices.quantized import has_packed_weight, is_of_quantized_module
 from wavelet.waves.batch.layouts import Layout, Padding
 from wavelet.waves.kernels.registry import multiply
-from wavelet.waves.ledger import FUSED_HEADS, NEEDS_SKIPPED, PACKED_ATTENTION, PREFIXES, QUANTIZED, SELECTION, Ledger
+from wavelet.waves.ledger import (
+    FUSED_HEADS,
+    NEEDS_SKIPPED,
+    PACKED_ATTENTION,
+    PREFIXES,
+    QUANTIZED,
+    SELECTION,
+    TOKENS,
+    Ledger,
+)
 from wavelet.waves.operator_observer import is_write
-from wavelet.waves.refusal import Code
-from wavelet.waves.shadows import EXPORTS
+from wavelet.waves.refusal import Code, Refusal
+from wavelet.waves.shadows.mode import EXPORTS
 from wavelet.waves.skipping import arranging, experts, quantized
 from wavelet.waves.skipping.arguments import (
     ARITHMETIC,
@@ -69,6 +78,9 @@ from wavelet.waves.skipping.uses import PaddingUses
 _LINEAR = {F.linear, torch.addmm, *MATRIX_PRODUCTS}
 _CUTS = operators_named("narrow", "split", "chunk", "tensor_split")
 _GATHERS = operators_named("gather", "take_along_dim", "index_select", "select")
+_QUANTIZED_BY_TORCH = Refusal(
+    Code.NOT_FASTER, "the layers are quantized with torch.ao.quantization, whose operators cannot skip tokens"
+)
 
 
 class Skipping(TokenWise):
@@ -188,14 +200,20 @@ class Skipping(TokenWise):
             self.ledger.note(Code.WRITES_IN_PLACE, "the forward writes to tokens that it has selected")
         self._selections.clear()
         self._reads.finish()
-        for reference in self._fused_outputs:
-            computed(reference())  # an output that is still alive may be read after the weights have changed
+        self._compute_fused_outputs()  # an output that is still alive may be read after the weights have changed
         super()._finish()
         for union in self.lineage.unions.values():
             self._uses.note_union(union)
         self.ledger.note_padding_uses(self._uses.by_padding)  # now, since a recomputation counts its calls again
 
+    def _compute_fused_outputs(self) -> None:
+        for reference in self._fused_outputs:
+            computed(reference())
+
     def _call(self, func: Any, args: Any, kwargs: Any) -> Any:
+        if self.ledger.awaited.may_change_unnoticed(func, args, kwargs):  # as when averaged weights are swapped out
+            self._compute_fused_outputs()
+            self._scope.flush()
         if func in EXPORTS and self.ledger.shadows is not None:
             self.ledger.shadows.verify_export(args[0])
         result = self._mirror.call(func, args, kwargs) if self._is_on_gpu else delegate(func, *args, **kwargs)
@@ -215,6 +233,8 @@ class Skipping(TokenWise):
     def _count(self, func: Any, args: Any, result: Any) -> None:
         if func in PRODUCTS:
             self.ledger.count_unskipped(multiplications(func, args, result))
+        elif is_of_quantized_module(func):
+            self.ledger.decline(TOKENS, _QUANTIZED_BY_TORCH)
 
     def _pass_on(self, func: Any, args: Any, kwargs: Any, result: Any) -> Any:
         outputs = result if type(result) in (list, tuple) and result else (result,)
