@@ -157,7 +157,7 @@ def compare_evaluations(seed):
     appends = draw.random() < 0.3 and name not in HEADS
     grad_mode = draw.choice([torch.no_grad, torch.no_grad, torch.inference_mode])
 
-    plain, ours = Training(program), Training(program)
+    plain, ours = (Training(program, may_have_far_state=True) for _ in range(2))
     of_plain, of_ours = (EvaluatedFunction(side.loss, name, appends) for side in (plain, ours))
     plain.model.eval()
     tolerance = TOLERANCE_IN_16_BITS if program.has_16_bits else TOLERANCES[program.dtype]
@@ -182,5 +182,6 @@ def compare_evaluations(seed):
             torch.testing.assert_close(
                 ours.loss.state(), plain.loss.state(), rtol=tolerance, atol=2e-3, equal_nan=may_lack_labels, msg=where
             )
+            assert ours.far_state.read() == plain.far_state.read(), f"{ours.far_state} with {where}"
             schedules.append(evaluator.schedule)
     return outcome_of(schedules)

@@ -111,6 +111,7 @@ class Loss:
         self.center = torch.zeros((), dtype=torch.float64)
         self.target = torch.zeros((), dtype=torch.float64)
         self.cached = set()
+        self.far_state = None  # see `far_states`
         self.countdowns = {}  # for each event that begins by itself, the calls before that
 
     def state(self):
@@ -149,6 +150,8 @@ class Loss:
         with torch.autocast("cpu", torch.bfloat16, enabled=self.has_16_bits):
             result = self._under_events(model, batch)
         model.after_head(batch["classes"])
+        if self.far_state is not None:
+            self.far_state(batch["classes"].tolist())
         if not self.habits.intersection(SIDE_EFFECTS):
             return result
         result = result if isinstance(result, dict) else {"loss": result}

@@ -28,8 +28,8 @@ class Update(NamedTuple):
 class RecordedTraining(Training):
     """It takes the weights of each update from the ``plain`` side, if there is one, so that rounding cannot add up."""
 
-    def __init__(self, program, plain=None):
-        super().__init__(program)
+    def __init__(self, program, plain=None, **options):
+        super().__init__(program, **options)
         self.plain, self.updates = plain, []
         self.num_batches = STEPS - STEPS % program.accumulate
         self.optimizer.register_step_post_hook(self._after_update)
@@ -70,14 +70,16 @@ def compare_through(front_end, seed):
     options = {name: value for name, value in program.options.items() if name != "clip_grad_norm"}
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # that a feature is withdrawn; the values must hold
-        plain = RecordedTraining(program)
+        plain = RecordedTraining(program, may_have_far_state=front_end == "launcher")
         wanted_logs, _ = train(plain, None)
-        ours = RecordedTraining(program, plain)
+        wanted_far_state = plain.far_state.read()
+        ours = RecordedTraining(program, plain, may_have_far_state=front_end == "launcher")
         try:
             logs, schedules = train(ours, options)
         except wavelet.BudgetError:
             return "refused"
 
+    assert ours.far_state.read() == wanted_far_state, f"{ours.far_state} in {program}"
     tolerance = TOLERANCE_IN_16_BITS if program.has_16_bits else TOLERANCES[program.dtype]
     of_values = max(tolerance, 2e-3)  # the tools log in float32
     assert len(ours.updates) == ours.num_batches // program.accumulate

@@ -1,9 +1,9 @@
 """A guarded loss has the effects and the gradients of the plain loop, and keeps its gain if it has no effect."""
 
 import csv
-import importlib
 import logging
 import multiprocessing
+import pkgutil
 import queue
 import socket
 import ssl
@@ -247,7 +247,7 @@ def test_imports_reads_and_warnings_cost_nothing_and_no_wrapper_stays(tmp_path, 
     warn_once = cache(lambda: logger.handle(record))
 
     def effect(_):
-        importlib.import_module("imported_late")
+        pkgutil.resolve_name("imported_late")  # as a library would; the step's own first import runs plainly
         (tmp_path / "imported_late.py").read_text()
         warnings.warn("a setting is deprecated", stacklevel=1)
         warn_once()

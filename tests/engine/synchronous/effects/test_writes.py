@@ -14,6 +14,8 @@ from wavelet.engine.synchronous.effects.guard import once_for_each_batch
 
 pytestmark = pytest.mark.usefixtures("large_models")
 NUM_BATCHES, LATE = 6, 4
+PASSING = "first_import", "cached_property"
+"""After the first plain batch, these are restored."""
 
 
 def run(make, front_end, first=0, prepare=lambda model: None, **options):
@@ -60,8 +62,8 @@ def test_state_beyond_a_limit_is_the_plain_loops(name, front_end, first):
         schedules = schedules_with_plain_state(WRITTEN[name], front_end, first)
     if front_end == "training":
         assert "the step may " in schedules[0].reason
-        assert len(caught) == 1
-        assert "microbatches" not in str(caught[0].message)
+        assert len(caught) == (name not in PASSING)
+        assert not any("microbatches" in str(warning.message) for warning in caught)
     else:
         assert not caught
 
@@ -80,8 +82,7 @@ def test_the_reason_names_the_object_and_the_line():
     assert f"the step may change 'table[...]' (far_state.py:{line}), which Wavelet could not restore" in reason
 
 
-@pytest.mark.filterwarnings("ignore:the step may")
-@pytest.mark.parametrize("name", ["first_import", "cached_property"])
+@pytest.mark.parametrize("name", PASSING)
 def test_the_gain_comes_back_when_the_cause_is_gone(name):
     schedules = schedules_with_plain_state(WRITTEN[name], "training")
     assert [schedule.computed < 1 for schedule in schedules] == [False] + [True] * (NUM_BATCHES - 1)

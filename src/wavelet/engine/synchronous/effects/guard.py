@@ -60,6 +60,7 @@ class EffectGuard:
         self._has_warned = False
         self._writes = WriteSearch()
         self._unrestored_write = ""  # of the batch that was searched last
+        self._is_write_new = False
         self.effect = ""
         self.signals = SignalGuard()
 
@@ -94,6 +95,7 @@ class EffectGuard:
             reach = Reach(WrappedLoss(self._loss, self.user_code), context.model.tree)
             self.effect = _effect_in(reach, context.model.module)
             if not self.effect:
+                self._is_write_new = not self._unrestored_write
                 self._unrestored_write = self._writes.finding(self.user_code(), reach, context.model.tree)
         if self.effect:
             text = f"the step {self.effect}, which must happen only once for each batch"
@@ -103,7 +105,8 @@ class EffectGuard:
             duration, scope = "As long as that holds,", Scope.THIS_BATCH
         else:
             return None
-        if not (self._has_warned or context.tuning.evaluates):  # an evaluation only stays as it was
+        may_cost_one_batch = self._is_write_new and not (self.effect or self._has_budget)  # as a first import does
+        if not (self._has_warned or may_cost_one_batch or context.tuning.evaluates):  # an evaluation stays as it was
             self._has_warned = True
             budget_note = ", and the budget does not hold" if self._has_budget else ""
             warn(

@@ -90,6 +90,13 @@ def is_in_repeatable_call() -> bool:
     return threading.get_ident() in _listeners
 
 
+def is_noticed(receiver: Any, method: str) -> bool:
+    """Whether a call of this method would be noticed just before its effect."""
+    if receiver is sys.stdout or receiver is sys.stderr:
+        return True
+    return any(name == method and kind in type(receiver).__mro__ for kind, name, _ in _METHODS)
+
+
 def is_code_of_loss(frame: FrameType | None) -> bool:
     """Whether a frame of this thread works for a loss whose effects are noticed, so that it may be stopped."""
     listener = _listeners.get(threading.get_ident())

@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from wavelet.engine.synchronous.effects.noticing import is_noticed
 from wavelet.engine.synchronous.effects.outlets import is_outlet
 from wavelet.engine.synchronous.effects.writes.frame import Frame
 from wavelet.engine.synchronous.effects.writes.natives import KNOWN_BY_CLASS, Natives, behind_reference
@@ -80,6 +81,8 @@ class Calls:
             method = as_method(callee) if isinstance(callee, Existing) else callee
             if not isinstance(method, Method):
                 results.append(self._call_object(callee, arguments))
+            elif isinstance(method.receiver, Existing) and is_noticed(method.receiver.value, method.name):
+                results.append(OTHER)  # the batches before its first call can keep their gain
             elif (function := self._code_of(method)) is not None:
                 receivers.setdefault(function, []).append(method.receiver)
             else:

@@ -10,12 +10,14 @@ import weakref
 from collections.abc import Iterator
 from contextvars import ContextVar
 from functools import partial
+from itertools import filterfalse
 from typing import Any
 
 import numpy
 import torch
 from torch import Tensor, nn
 
+from wavelet.engine.synchronous.effects.noticing import is_noticed
 from wavelet.engine.synchronous.effects.writes.objects import (
     ARRAYS,
     BUILTIN_CONTAINERS,
@@ -164,13 +166,8 @@ class Natives:
                 return self._objects.attribute(first, "__dict__")
             case "type":
                 return self._objects.attribute(first, "__class__")
-            case "eval":
-                return (Unseen("eval(...)"),)
-            case "exec" if self._writer.site.author is Author.USER:
-                self._writer.refuse("calls exec", "so Wavelet cannot tell what it changes")
-            case "import_module" | "__import__":
-                paths = keys_in(first)
-                return union(imported(str(path), self._writer) if path else (Unseen(f"{name}(...)"),) for path in paths)
+            case "eval" | "exec" | "import_module" | "__import__" if self._writer.site.author is Author.USER:
+                return self._code_in_string(name, first)
             case _:
                 return self._passed_on(name, arguments)
         return OTHER
@@ -197,6 +194,15 @@ class Natives:
         if isinstance(container, (Existing, Made)):
             for key in keys_in(index):
                 self._objects.stored_in(container).put(values, key)
+
+    def _code_in_string(self, function: str, strings: Values) -> Values:
+        """Return the result of a function that runs or imports what a string says."""
+        if function == "eval":
+            return (Unseen("eval(...)"),)
+        paths = keys_in(strings)
+        if function == "exec" or None in paths:
+            self._writer.refuse(f"passes a string to {function}", "so Wavelet cannot tell what it changes")
+        return union(imported(str(path), self._writer) for path in paths)
 
     def _passed_on(self, name: str, arguments: Arguments) -> Values:
         """Return the result of a function that may return its arguments' items or memory."""
@@ -277,7 +283,7 @@ class Natives:
     def _write_keywords(self, arguments: Arguments) -> None:
         for keyword, values in arguments.keywords:
             if keyword in ("out", "file", "generator"):
-                self._write(values, Change.ACCUMULATES)
+                self._write(tuple(filterfalse(_is_standard_stream, values)), Change.ACCUMULATES)
 
     def _write(self, targets: Values, change: Change) -> None:
         for target in targets:
@@ -287,6 +293,10 @@ class Natives:
 def may_write_by_name(name: str) -> bool:
     """Whether any function or method with this name writes."""
     return name in {*_WRITING_METHODS, *_WRITING_METHODS_OF_ARRAYS, *_WRITING_FUNCTIONS} or _is_in_place(name)
+
+
+def _is_standard_stream(value: Value) -> bool:
+    return isinstance(value, Existing) and is_noticed(value.value, "write")
 
 
 def _is_in_place(name: str) -> bool:
