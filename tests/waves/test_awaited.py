@@ -96,7 +96,7 @@ class Swapping:
 
     def differ(self):
         for tensor in self.other.values():
-            tensor.detach().mul_(-2)
+            tensor.data.mul_(-2)  # which leaves the versions equal
 
     def __call__(self, model, batch):
         scores = self.swap(model, batch["ids"], self.other)
