@@ -32,16 +32,12 @@ def is_main_thread() -> bool:
 
 
 class WaitingHandlers:
-    """The handlers whose signals have arrived, in that order.
-
-    Attributes:
-        must_wait: Whether a handler is to wait. If not, it runs as its signal arrives.
-    """
+    """The handlers whose signals have arrived, in that order."""
 
     def __init__(self) -> None:
         self._calls: list[tuple[Handler, int]] = []
         self._process = os.getpid()
-        self.must_wait = True
+        self._must_wait = True
 
     def stand_in_for(self, handler: Handler) -> Handler:
         """Return what to install in place of a handler."""
@@ -58,12 +54,16 @@ class WaitingHandlers:
 
     def end(self) -> None:
         """Run the handlers that have waited, and let no further one wait."""
-        self.must_wait = False
+        self._must_wait = False
         self.run()
+
+    def wait_again(self) -> None:
+        """Undo `end`."""
+        self._must_wait = True
 
     def _on_signal(self, handler: Handler, number: int, frame: FrameType | None) -> None:
         is_forked = os.getpid() != self._process  # such a process never gets to the end of the wait
-        if self.must_wait and not is_forked:
+        if self._must_wait and not is_forked:
             self._postpone(handler, number, frame)
         else:
             handler(number, frame)

@@ -39,8 +39,8 @@ class Replacements:
             return value
         if type(value) is tuple:
             return tuple(map(self.for_wave, value))
-        kind = _mirror_class(type(value))
-        mirror = _storage_class(value).__new__(kind)
+        kind: type = type(value)
+        mirror = _storage_class(value).__new__(_mirror_class(kind))
         if hasattr(value, "__dict__"):
             object.__setattr__(mirror, "__dict__", vars(value))
         if isinstance(value, defaultdict):
@@ -112,8 +112,9 @@ def _mirror_class(kind: type) -> type:
 
 
 def _rebuilt(kind: type, items: Any, attributes: dict[str, Any]) -> Any:
-    container = type(items).__new__(kind)
-    type(items).__init__(container, items)
+    storage = _storage_class(items)
+    container = storage.__new__(kind)
+    storage.__init__(container, items)
     if attributes:
         vars(container).update(attributes)
     return container

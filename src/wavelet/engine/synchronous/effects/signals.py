@@ -85,7 +85,7 @@ class SignalGuard:
                     batch.end()
                 yield
             finally:
-                batch.must_wait = True
+                batch.wait_again()
 
 
 class _BatchHandlers(WaitingHandlers):
@@ -115,10 +115,10 @@ class _BatchHandlers(WaitingHandlers):
             for number, handler in handlers.items():
                 if _must_wait(handler):
                     self._install(number, handler)
-            SIGNAL_CORE.getsignal, SIGNAL_CORE.signal = self._scripts_get, self._scripts_set
+            vars(SIGNAL_CORE).update(getsignal=self._scripts_get, signal=self._scripts_set)
             yield
         finally:
-            SIGNAL_CORE.getsignal, SIGNAL_CORE.signal = self._get, self._set
+            vars(SIGNAL_CORE).update(getsignal=self._get, signal=self._set)
             for number, handler in self._handlers.items():
                 self._set(number, handler)
 
