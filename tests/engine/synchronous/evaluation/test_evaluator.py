@@ -485,8 +485,7 @@ def test_a_second_thread_waits_for_its_turn(first, num_evaluators, monkeypatch):
     class Pausing(Text):
         def forward(self, ids, mask):
             if not has_started():
-                start_second()
-                assert has_arrived.wait(60)
+                pauses[0]()
             return super().forward(ids, mask)
 
     def function(model, batch):
@@ -507,7 +506,9 @@ def test_a_second_thread_waits_for_its_turn(first, num_evaluators, monkeypatch):
         def start_second():
             second.append(None)
             second.append(pool.submit(evaluators[-1], of_second))
+            assert has_arrived.wait(60)
 
+        pauses = Log([start_second])  # Wavelet would find its effects, and call the function only once
         found = evaluators[0](texts()), second[1].result()
     torch.testing.assert_close(found, (pooled(model, texts()), pooled(model, of_second)))
     assert sizes == [12, 9]
