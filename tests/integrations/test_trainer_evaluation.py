@@ -77,7 +77,7 @@ def test_a_language_models_predictions_without_padding_get_the_kernels(tmp_path)
 def test_a_head_that_mixes_positions_is_right_at_real_tokens_without_labels(tmp_path):
     def mixing_tagger():
         model = tagger()
-        model.score.register_forward_hook(lambda _layer, _inputs, logits: logits.roll(-1, 1))
+        model.classifier.register_forward_hook(lambda _layer, _inputs, logits: logits.roll(-1, 1))
         return model
 
     data = [{**row, "labels": torch.full_like(row["labels"], -100)} for row in padded_texts()]

@@ -444,8 +444,7 @@ def test_the_callers_batch_gets_the_functions_edits_once():
         text, notes = batch
         notes.scores = pooled(model, text)
         notes.counts += 1
-        if seed == 2:  # a check would refuse this write
-            text["labels"].data.add_(1)
+        text["classes"].numpy()[:] += 1  # a write that torch sees would make the batch run plainly
         text["renamed"] = text.pop("classes")
         batch.append("seen")
 
