@@ -12,8 +12,8 @@ MUTANTS = [
     Mutant(
         "far-state-grows",
         f"{WRITES}/search.py",
-        "outline != self._outline",
-        "False",
+        "outline in self._harmless",
+        "self._harmless",
         f"{TESTS}::test_state_that_grows_beyond_a_limit_gains_until_then",
     ),
     Mutant(

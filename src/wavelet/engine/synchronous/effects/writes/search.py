@@ -30,20 +30,24 @@ class WriteSearch:
     """Searches one step, and keeps the finding until the step's code or the limits that its state meets change."""
 
     def __init__(self) -> None:
-        self._outline: Hashable = None
+        self._harmless: set[Hashable] = set()  # the outlines with which nothing was found
         self._finding = ""
-        self._num_repeats = 0  # how often the finding has been returned
+        self._num_findings = 0  # in a row
 
     def finding(self, code: UserCode, reach: Reach, tree: ModuleTree) -> str:
         """Return a phrase such as "may change 'counts' (train.py:52), which ...", or an empty string."""
         outline = outline_of(reach)
-        if outline != self._outline:
-            self._outline, self._num_repeats = outline, 0
         # A plain call may remove the cause, as by its first import. So a finding is tested at doubling intervals.
-        is_due = self._num_repeats == 0 or (self._finding and self._num_repeats.bit_count() == 1)
-        if is_due:
+        is_due = self._num_findings.bit_count() <= 1
+        if outline in self._harmless:
+            self._finding = ""
+        elif is_due:
             self._finding = unrestored_write(code, reach, tree)
-        self._num_repeats += 1
+        if self._finding:
+            self._num_findings += 1
+        else:
+            self._num_findings = 0
+            self._harmless.add(outline)
         return self._finding
 
 
