@@ -5,6 +5,7 @@ import logging
 import multiprocessing
 import pkgutil
 import queue
+import signal
 import socket
 import ssl
 import sys
@@ -189,6 +190,20 @@ def test_sending_that_bypasses_the_methods_of_a_socket_is_stopped_too(compare, m
 @pytest.mark.parametrize("make", [open_file, csv_writer, tracker, saving, iterator])
 def test_an_outlet_is_found_before_the_first_call(compare, make):
     assert compare(make, 0) == 0
+
+
+@pytest.mark.skipif(not hasattr(signal, "alarm"), reason="the system has no timer for a signal")
+def test_a_timer_that_was_imported_by_name_is_found():
+    alarm, has_limit = signal.alarm, False
+
+    def step(model, batch):
+        if has_limit:
+            alarm(60)
+        return next_token(model, batch)
+
+    with wavelet.Evaluator(Text(), step) as evaluator:
+        evaluator(texts())
+    assert "the step uses 'alarm'" in evaluator.schedule.reason
 
 
 def test_an_outlet_that_only_a_hook_names_is_found(tmp_path):

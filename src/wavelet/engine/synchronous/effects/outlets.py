@@ -7,6 +7,7 @@ its own state long before it sends anything.
 from __future__ import annotations
 
 import io
+import signal
 from types import BuiltinFunctionType, FunctionType, ModuleType
 from typing import Any
 
@@ -34,6 +35,8 @@ _NAMED_CALLS = frozenset(
 """Outlets in libraries that do much else. Each is an attribute, with the name that stands before it."""
 _NATIVE_WRITERS = frozenset({("torch.serialization", "save"), ("safetensors.torch", "save_file")})
 """Functions that open their file outside of Python, by their module and their name."""
+_TIMERS = [getattr(signal, name) for name in ("alarm", "setitimer") if hasattr(signal, name)]
+"""`noticing` sees them in their module, but not under a name that was imported from it."""
 _LOGGER_PROPERTIES = frozenset({"logger", "loggers"})
 _LOGGER_MEMBERS = frozenset(
     {"experiment", "log_audio", "log_hyperparams", "log_image", "log_metrics", "log_table", "log_text", "log_video"}
@@ -54,6 +57,8 @@ def outlet_in(reach: Reach) -> str:
         if issubclass(type(value), io.IOBase):
             return f"the file {name!r}"
         if type(value) is FunctionType and (value.__module__, value.__name__) in _NATIVE_WRITERS:
+            return repr(name)
+        if any(value is timer for timer in _TIMERS):
             return repr(name)
         module = _module_of(value)
         if _is_outlet(module):
