@@ -43,6 +43,12 @@ records = []
 def record(value):
     records.append(value)
 
+num_samples = 0
+
+def count(values):
+    global num_samples
+    num_samples += len(values)
+
 def notify(value):
     for listener in listeners:
         listener(value)
@@ -386,6 +392,24 @@ def mock_of_the_standard_library():
 def global_of_a_library():
     module = library()
     return lambda numbers: [module.record(number) for number in numbers], lambda: sorted(module.records)
+
+
+@written
+def counter_of_a_library():
+    module = library()
+    return lambda numbers: module.count(numbers), lambda: module.num_samples
+
+
+@written
+def variable_of_an_initializer():
+    num_records = 0
+
+    class Record:
+        def __init__(self, _number):
+            nonlocal num_records
+            num_records += 1
+
+    return lambda numbers: [Record(number) for number in numbers], lambda: num_records
 
 
 @written

@@ -10,6 +10,27 @@ BEYOND = f"{TESTS}::test_state_beyond_a_limit_is_the_plain_loops"
 MUTANTS = [
     Mutant("far-state", GUARD, "elif self._unrestored_write:", "elif False:", f"{BEYOND}[list_among_many-training-0]"),
     Mutant(
+        "far-state-object",
+        f"{WRITES}/writer.py",
+        "self._counts(change, is_of_library=target.is_of_library)",
+        "False",
+        f"{BEYOND}[list_among_many-training-0]",
+    ),
+    Mutant(
+        "far-state-global",
+        f"{WRITES}/writer.py",
+        "not self._restored.has_global(variables, name)",
+        "False",
+        f"{BEYOND}[counter_of_a_library-training-0]",
+    ),
+    Mutant(
+        "far-state-cell",
+        f"{WRITES}/writer.py",
+        "not self._restored.has_cell(cell)",
+        "False",
+        f"{BEYOND}[variable_of_an_initializer-training-0]",
+    ),
+    Mutant(
         "far-state-grows",
         f"{WRITES}/search.py",
         "outline in self._harmless",

@@ -202,7 +202,7 @@ MUTANTS = [
     Mutant(
         "reach-object-arrays",
         REACH,
-        "self._pending.append(Named(name, tuple(value.flat)))",
+        "self._pending.append(Named(array.name, tuple(array.value.flat)))",
         "pass",
         f"{FURTHER}[rare_holders]",
     ),
