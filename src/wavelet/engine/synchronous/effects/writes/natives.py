@@ -77,35 +77,15 @@ _TAKE_ITEM = frozenset({"get", "pop", "setdefault", "__getitem__"})
 _SELECT = frozenset({"choice", "getitem", "heappop", "max", "min", "next", "popitem", "popleft"})
 _COLLECT = frozenset(
     {
-        *(
-            "chain",
-            "choices",
-            "copy",
-            "cycle",
-            "deque",
-            "dict",
-            "filter",
-            "frozenset",
-            "islice",
-            "iter",
-            "keys",
-            "list",
-        ),
-        *("most_common", "nlargest", "nsmallest", "OrderedDict", "reversed", "sample", "set", "sorted", "tuple"),
-        "values",
+        *("deque", "dict", "frozenset", "list", "OrderedDict", "set", "tuple"),
+        *("chain", "cycle", "filter", "islice", "iter", "keys", "reversed", "values"),
+        *("choices", "copy", "most_common", "nlargest", "nsmallest", "sample", "sorted"),
     }
 )
 """These return a new container, or an iterator, with the items of their arguments."""
 _MEMBERS_OF_MODULES = (
-    "buffers",
-    "children",
-    "get_",
-    "items",
-    "modules",
-    "named_",
-    "parameters",
-    "state_dict",
-    "values",
+    *("buffers", "children", "items", "modules", "parameters", "state_dict", "values"),
+    *("get_", "named_"),
 )
 """How the methods of a module begin that return its layers or tensors."""
 _GENERATORS = numpy.random.Generator, numpy.random.RandomState, random.Random, torch.Generator
