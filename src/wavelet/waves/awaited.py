@@ -9,25 +9,32 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
-from torch import Tensor, UntypedStorage
+from torch import Tensor, UntypedStorage, nn
 
 from wavelet._utils._torch.interception import without_modes
 from wavelet._utils._torch.tensors import base_of
-from wavelet.waves.operator_observer import has_own_storage, is_write, written_by
-
-Memory = tuple[UntypedStorage, int] | None
-"""A tensor's storage and its offset there; None if it has no storage of its own."""
+from wavelet.waves.operator_observer import WRITERS, has_own_storage, written_by
 
 _ASSIGN_DATA = Tensor.data.__set__  # type: ignore[attr-defined]
 _HAND_OUT_MEMORY = frozenset({Tensor.numpy, Tensor.__array__, Tensor.__dlpack__})
+MAY_WRITE = WRITERS | _HAND_OUT_MEMORY | {_ASSIGN_DATA}
+"""The functions that may change a tensor without an ``out`` or an ``inplace`` argument."""
 
 
-def memory_of(tensor: Tensor) -> Memory:
-    """Return where a tensor has its values. That shows ``torch.utils.swap_tensors``, which no mode sees."""
+def memory_of(tensor: Tensor) -> int:
+    """Return the address of a tensor's values, or 0 if it has none of its own.
+
+    That shows ``torch.utils.swap_tensors``, which no mode sees.
+    """
+    if type(tensor) not in (Tensor, nn.Parameter):
+        return 0
     with without_modes():
-        return (tensor.untyped_storage(), int(tensor.storage_offset())) if has_own_storage(tensor) else None
+        try:
+            return tensor.data_ptr()
+        except RuntimeError:  # it is sparse, or inside ``torch.vmap``
+            return 0
 
 
 class AwaitedTensors:
@@ -35,21 +42,22 @@ class AwaitedTensors:
 
     def __init__(self) -> None:
         self._owners: WeakKeyDictionary[UntypedStorage, set[int]] = WeakKeyDictionary()  # the ids of their bases
+        self._unsorted: list[ref[Tensor]] = []  # most forwards write nothing, and never need the owners
 
     def add(self, tensors: Sequence[Tensor]) -> None:
         """Note the tensors that an operator will read."""
-        with without_modes():
-            for tensor in filter(has_own_storage, tensors):
-                self._owners.setdefault(tensor.untyped_storage(), set()).add(_owner_of(tensor))
+        self._unsorted += map(ref, tensors)
 
     def may_change_unnoticed(self, func: Any, args: Any, kwargs: dict[str, Any]) -> bool:
         """Whether a call may change one of the tensors in a way that its version does not show."""
         if func == _ASSIGN_DATA:
             return True
+        while self._unsorted:
+            tensor = self._unsorted.pop()()
+            if tensor is not None and has_own_storage(tensor):
+                self._owners.setdefault(tensor.untyped_storage(), set()).add(_owner_of(tensor))
         if func in _HAND_OUT_MEMORY:
             return has_own_storage(args[0]) and args[0].untyped_storage() in self._owners
-        if not is_write(func, kwargs):
-            return False
         for target in written_by(func, args, kwargs):
             owners = self._owners.get(target.untyped_storage())
             # Only the views of one base share a version, and ``.data`` is no such view. Inference tensors have none.

@@ -46,7 +46,7 @@ MUTANTS = [
     Mutant(
         "model-backward-hook",
         MODEL,
-        "any(map(has_backward_hooks, self.modules))",
+        "any_has_backward_hooks(self.modules)",
         "False",
         f"{ENGINE_GUARDS}::test_a_hook_that_is_added_after_the_check_gets_the_whole_batch[module]",
     ),

@@ -18,6 +18,7 @@ BatchNorm = nn.modules.batchnorm._BatchNorm
 Loss = nn.modules.loss._Loss
 member_tables = operator.attrgetter("_modules", "_parameters", "_buffers")
 """Returns the dicts that hold a module's children, parameters and buffers."""
+_backward_hook_tables = operator.attrgetter("_backward_hooks", "_backward_pre_hooks")
 _HOOK_KEY = -1
 """A fixed key for the global hook. Registering it would give a new key each time, and so recompile compiled code."""
 _local = threading.local()
@@ -106,6 +107,11 @@ _PATCH = Patch("module calls", _install)
 def has_backward_hooks(module: nn.Module) -> bool:
     """Return whether a hook runs before or after the module's backward."""
     return bool(module._backward_hooks or module._backward_pre_hooks)
+
+
+def any_has_backward_hooks(modules: Iterable[nn.Module]) -> bool:
+    """Return whether any module `has_backward_hooks`. Each step asks that, so it makes no Python call for a module."""
+    return any(map(any, map(_backward_hook_tables, modules)))
 
 
 def has_node_hooks(module: nn.Module) -> bool:

@@ -17,7 +17,13 @@ from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
 from wavelet._utils._torch.autograd import has_gradient_hooks
-from wavelet._utils._torch.modules import BatchNorm, has_backward_hooks, has_forward_hooks, has_node_hooks
+from wavelet._utils._torch.modules import (
+    BatchNorm,
+    any_has_backward_hooks,
+    has_backward_hooks,
+    has_forward_hooks,
+    has_node_hooks,
+)
 from wavelet._utils._torch.wrappers import gathered, is_fsdp_module, is_plain_ddp
 from wavelet._utils.attributes import replaced_attributes
 from wavelet._utils.blame import delegate
@@ -198,7 +204,7 @@ class Model:
             return Refusal(Code.SEVERAL_DEVICES, "waves need the whole model on the CPU or on one CUDA device")
         if any(map(has_gradient_hooks, self.parameters)):
             return Refusal(Code.HOOK, "a parameter has a gradient hook, which expects the whole gradient")
-        if any(map(has_backward_hooks, self.modules)):
+        if any_has_backward_hooks(self.modules):
             return _BACKWARD_HOOK
         return None
 

@@ -34,6 +34,7 @@ from wavelet._utils._torch.tensors import GROUPED_PRODUCT, base_of, tree_leaves,
 from wavelet._utils.blame import delegate
 from wavelet.devices.host import send
 from wavelet.devices.quantized import has_packed_weight, is_of_quantized_module
+from wavelet.waves.awaited import MAY_WRITE
 from wavelet.waves.batch.layouts import Layout, Padding
 from wavelet.waves.kernels.registry import multiply
 from wavelet.waves.ledger import (
@@ -211,7 +212,8 @@ class Skipping(TokenWise):
             computed(reference())
 
     def _call(self, func: Any, args: Any, kwargs: Any) -> Any:
-        if self.ledger.awaited.may_change_unnoticed(func, args, kwargs):  # as when averaged weights are swapped out
+        may_write = func in MAY_WRITE or "out" in kwargs or "inplace" in kwargs  # most operators need no further call
+        if may_write and self.ledger.awaited.may_change_unnoticed(func, args, kwargs):  # as when weights are swapped
             self._compute_fused_outputs()
             self._scope.flush()
         if func in EXPORTS and self.ledger.shadows is not None:
@@ -233,7 +235,7 @@ class Skipping(TokenWise):
     def _count(self, func: Any, args: Any, result: Any) -> None:
         if func in PRODUCTS:
             self.ledger.count_unskipped(multiplications(func, args, result))
-        elif is_of_quantized_module(func):
+        elif self.ledger.is_trial and is_of_quantized_module(func):  # only a check reports that reason
             self.ledger.decline(TOKENS, _QUANTIZED_BY_TORCH)
 
     def _pass_on(self, func: Any, args: Any, kwargs: Any, result: Any) -> Any:

@@ -22,7 +22,7 @@ from torch import Tensor, nn
 
 from wavelet._utils._torch.interception import without_modes
 from wavelet._utils._torch.tensors import version_of, without_dispatch_modes
-from wavelet.waves.awaited import Memory, memory_of
+from wavelet.waves.awaited import memory_of
 from wavelet.waves.ledger import TOKENS, Ledger
 from wavelet.waves.refusal import Code, Feature, Refused
 
@@ -64,7 +64,7 @@ class CallContext:
         self._part = part
         self._modes = _current_modes(device)
         self.has_gradients, _, self.autocast = self._modes
-        self._watched: list[tuple[Tensor, int, bool, Memory]] = []
+        self._watched: list[tuple[Tensor, int, bool, int]] = []
         if reads:
             self.watch(reads)
 
