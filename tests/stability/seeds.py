@@ -4,6 +4,7 @@ In each network, a later BatchNorm cancels the scale of an earlier one, whose gr
 """
 
 import sys
+from unittest import mock
 
 import torch
 from torch import nn
@@ -11,8 +12,11 @@ from torch.nn import functional as F
 
 import wavelet
 from tests.waves.kernels.convolutional.networks import WITH_KERNELS
+from wavelet.waves.batch import cost
 
 NUM_SEEDS = 100
+SMALL_WORK = 1e5
+"""With this `cost.MIN_WORK`, the first convolution begins the kernels. Separable ones are too light for that."""
 
 
 class Concatenated(nn.Sequential):
@@ -51,7 +55,10 @@ def schedules(body, seed):
     head = *activated(48), nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(48, 5)
     model = nn.Sequential(nn.Conv2d(3, 48, 3, padding=1, bias=False), *body(), *head)
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
-    with wavelet.Wavelet(model, optimizer, lambda model, batch: F.cross_entropy(model(batch[0]), batch[1])) as engine:
+    with (
+        mock.patch.object(cost, "MIN_WORK", SMALL_WORK),
+        wavelet.Wavelet(model, optimizer, lambda model, batch: F.cross_entropy(model(batch[0]), batch[1])) as engine,
+    ):
         for _ in range(2):
             engine.step((torch.randn(8, 3, 28, 28) + torch.randn(8, 3, 1, 1), torch.randint(5, (8,))))
             yield engine.schedule

@@ -21,15 +21,15 @@ from wavelet.engine.synchronous.effects.writes.natives import KNOWN_BY_CLASS, Na
 from wavelet.engine.synchronous.effects.writes.objects import Objects, as_method
 from wavelet.engine.synchronous.effects.writes.operations import Operations
 from wavelet.engine.synchronous.effects.writes.restored import Restored
-from wavelet.engine.synchronous.effects.writes.scope import Scope
+from wavelet.engine.synchronous.effects.writes.scope import FunctionScope
 from wavelet.engine.synchronous.effects.writes.sources import definitions_of
 from wavelet.engine.synchronous.effects.writes.values import (
     OTHER,
-    Arguments,
-    Closure,
+    CallArguments,
     Existing,
     Made,
     Method,
+    NestedFunction,
     Unseen,
     Value,
     Values,
@@ -73,7 +73,7 @@ class Calls:
         self._results: dict[Hashable, Values] = {}
         self._running: list[tuple[Hashable, frozenset[Value]]] = []
 
-    def call(self, callees: Values, arguments: Arguments) -> Values:
+    def call(self, callees: Values, arguments: CallArguments) -> Values:
         """Return what a call may return. A method is read once for all objects that have it."""
         receivers: dict[FunctionType, list[Value]] = {}
         results = []
@@ -100,7 +100,7 @@ class Calls:
         is_method = "." in function.__qualname__
         return package not in _NEVER_READ and (is_method or package not in _READ_ONLY_IN_METHODS)
 
-    def read(self, function: FunctionType, arguments: Arguments, *, is_lookup: bool = False) -> Values:
+    def read(self, function: FunctionType, arguments: CallArguments, *, is_lookup: bool = False) -> Values:
         """Return what a function may return. ``is_lookup`` says that it stands for an attribute or an item."""
         function = _without_library_decorators(function)
         site = self._site_in(function, is_lookup=is_lookup)
@@ -114,20 +114,23 @@ class Calls:
             self._results[key] = self.read_at(site, function, arguments, partial(self._read_body, function))
         return self._results[key]
 
-    def read_at(self, site: Site, code: Hashable, arguments: Arguments, body: Callable[[Arguments], Values]) -> Values:
+    def read_at(
+        self, site: Site, code: Hashable, arguments: CallArguments, body: Callable[[CallArguments], Values]
+    ) -> Values:
         """Read a function's body, unless that is being read already for the same objects."""
         entry = code, frozenset(value for value in arguments.flattened() if isinstance(value, Existing))
         if entry in self._running or sum(running is code for running, _ in self._running) >= _MAX_RECURSION:
             return OTHER
-        outer, self._writer.site = self._writer.site, site
+        outer = self._writer.site
+        self._writer.move_to(site)
         self._running.append(entry)
         result = body(arguments)
         self._running.pop()
-        self._writer.site = outer
+        self._writer.move_to(outer)
         return result
 
-    def _read_body(self, function: FunctionType, arguments: Arguments) -> Values:
-        scope = partial(Scope.of, function, self.objects, self._writer)
+    def _read_body(self, function: FunctionType, arguments: CallArguments) -> Values:
+        scope = partial(FunctionScope.of, function, self.objects, self._writer)
         if definitions := definitions_of(function):
             return union(Frame(definition, scope(), self._operations).read(arguments) for definition in definitions)
         if self._writer.site.author is Author.USER:
@@ -169,11 +172,11 @@ class Calls:
         is_owners = isinstance(method.receiver, Existing) and method.receiver.value is self._code.owner
         return is_owners and method.name in self._code.postponed
 
-    def _call_by_name(self, method: Method, arguments: Arguments) -> Values:
+    def _call_by_name(self, method: Method, arguments: CallArguments) -> Values:
         receiver = method.receiver
         if isinstance(receiver, Existing) and _is_autograd_function(receiver.value) and method.name == "apply":
             stages = (self.objects.attribute((receiver,), name) for name in ("forward", "setup_context", "backward"))
-            anything = Arguments(((Made(),),), rest=arguments.flattened())
+            anything = CallArguments(((Made(),),), rest=arguments.flattened())
             self.call(union(stages), anything)
             return OTHER
         if isinstance(receiver, Existing) and issubclass(receiver.kind, nn.Module) and method.name == "__call__":
@@ -181,8 +184,8 @@ class Calls:
         self._call_functions_among(arguments)
         return self._natives.method(method, arguments)
 
-    def _call_object(self, callee: Value, arguments: Arguments) -> Values:
-        if isinstance(callee, Closure):
+    def _call_object(self, callee: Value, arguments: CallArguments) -> Values:
+        if isinstance(callee, NestedFunction):
             return callee.read(arguments)
         if isinstance(callee, Existing) and issubclass(callee.kind, type):
             return self._instantiate(callee.value, arguments)
@@ -209,14 +212,14 @@ class Calls:
         self._call_functions_among(arguments)
         return self._natives.function(_name_of(callee.value), arguments)
 
-    def _call_partial(self, callee: Existing, arguments: Arguments) -> Values:
+    def _call_partial(self, callee: Existing, arguments: CallArguments) -> Values:
         bound = callee.value
         positional = tuple(callee.part(".args[...]", argument) for argument in bound.args)
         keywords = tuple((name, existing(name, value)) for name, value in bound.keywords.items())
-        joined = Arguments(positional + arguments.positional, keywords + arguments.keywords, arguments.rest)
+        joined = CallArguments(positional + arguments.positional, keywords + arguments.keywords, arguments.rest)
         return self.call(callee.part(".func", bound.func), joined)
 
-    def _instantiate(self, kind: type, arguments: Arguments) -> Values:
+    def _instantiate(self, kind: type, arguments: CallArguments) -> Values:
         keywords: dict[Hashable, Values] = dict(arguments.keywords)
         if not self._users.define(kind):
             self._call_functions_among(arguments)
@@ -228,18 +231,18 @@ class Calls:
             self.read(initializer, arguments.after((made,)))
             return (made,)
         # It is a data class or a named tuple, whose fields are its arguments.
-        made.parts = {**keywords, None: union([*arguments.positional, arguments.rest])}
+        made.parts.update({**keywords, None: union([*arguments.positional, arguments.rest])})
         if finisher := self.objects.special_method(made, "__post_init__"):
-            self.read(finisher, Arguments(((made,),)))
+            self.read(finisher, CallArguments(((made,),)))
         return (made,)
 
-    def _call_functions_among(self, arguments: Arguments) -> Values:
+    def _call_functions_among(self, arguments: CallArguments) -> Values:
         """Code that is not read, such as ``map`` or ``checkpoint``, may call a function with its other arguments."""
         values = arguments.flattened()
         functions = tuple(filter(self._is_function, values))
         if functions and self._writer.site.author is not Author.LOOKUP:  # a property may inspect a hook's signature
             candidates = union([values, self.objects.contents(values)])
-            self.call(functions, Arguments(rest=tuple(filterfalse(self._is_function, candidates))))
+            self.call(functions, CallArguments(rest=tuple(filterfalse(self._is_function, candidates))))
         return OTHER
 
     def _is_function(self, value: Value) -> bool:
@@ -247,7 +250,7 @@ class Calls:
         if isinstance(value, Method):  # any attribute of an unseen object is taken for a method too
             return isinstance(value.receiver, (Existing, Made))
         kind = value.kind if isinstance(value, Existing) else object
-        if isinstance(value, Closure) or kind in (FunctionType, MethodType, BuiltinMethodType, partial):
+        if isinstance(value, NestedFunction) or kind in (FunctionType, MethodType, BuiltinMethodType, partial):
             return True
         method = self.objects.special_method(value, "__call__")
         return method is not None and not _package_of(method) and not issubclass(kind, (type, nn.Module))

@@ -9,19 +9,19 @@ from dataclasses import replace
 from functools import partial
 
 from wavelet.engine.synchronous.effects.writes.operations import Operations
-from wavelet.engine.synchronous.effects.writes.scope import Scope
+from wavelet.engine.synchronous.effects.writes.scope import FunctionScope
 from wavelet.engine.synchronous.effects.writes.sources import Definition
 from wavelet.engine.synchronous.effects.writes.values import (
     OTHER,
     SLICE,
-    Arguments,
-    Closure,
+    CallArguments,
     Literal,
     Made,
+    NestedFunction,
     Values,
     union,
 )
-from wavelet.engine.synchronous.effects.writes.writer import Change
+from wavelet.engine.synchronous.effects.writes.writer import WriteKind
 
 _MAX_PASSES = 8
 """A loop is read until its variables stay the same. This many passes follow a linked list further than `Reach` does."""
@@ -39,7 +39,7 @@ _OPERATORS = {
 class Frame:
     """One call of a function."""
 
-    def __init__(self, definition: Definition, scope: Scope, operations: Operations) -> None:
+    def __init__(self, definition: Definition, scope: FunctionScope, operations: Operations) -> None:
         self._definition = definition
         self._scope = scope
         self._operations = operations
@@ -47,7 +47,7 @@ class Frame:
         self._results: Values = ()
         self._made: dict[ast.AST, Made] = {}  # one for each expression, so that a loop's variables stop changing
 
-    def read(self, arguments: Arguments) -> Values:
+    def read(self, arguments: CallArguments) -> Values:
         """Read the function, and return what it may return. A generator returns a container of what it yields."""
         self._scope.bind(self._definition.args, arguments)
         if isinstance(self._definition, ast.Lambda):
@@ -72,14 +72,14 @@ class Frame:
             case ast.AugAssign(target=target, op=operator, value=value):
                 name = _OPERATORS.get(type(operator), "")
                 result = self._operations.augment(name, self._evaluate(target), self._evaluate(value))
-                self._assign(target, result, Change.ACCUMULATES)
+                self._assign(target, result, WriteKind.ACCUMULATES)
             case ast.Delete(targets=targets):
                 for target in targets:
-                    self._assign(target, OTHER, Change.ASSIGNS)
+                    self._assign(target, OTHER, WriteKind.ASSIGNS)
             case ast.Return(value=ast.expr() as value):
                 self._results = union([self._results, self._evaluate(value)])
             case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name):
-                self._scope.assign(name, self._closure(statement), Change.ASSIGNS)
+                self._scope.assign(name, self._closure(statement), WriteKind.ASSIGNS)
             case ast.Import() | ast.ImportFrom():
                 self._scope.run_import(statement)
             case ast.Global() | ast.Nonlocal():
@@ -100,7 +100,7 @@ class Frame:
                 for item in items:
                     entered = self._operations.enter(self._evaluate(item.context_expr))
                     if item.optional_vars is not None:
-                        self._assign(item.optional_vars, entered, Change.ASSIGNS)
+                        self._assign(item.optional_vars, entered, WriteKind.ASSIGNS)
                 self._run(body)
             case ast.Match(subject=subject, cases=cases):
                 self._capture(cases, self._evaluate(subject))
@@ -119,21 +119,14 @@ class Frame:
                 self._run_parts(child)
 
     def _run_any_of(self, branches: Sequence[Sequence[ast.stmt]]) -> None:
-        before = self._scope.variables
-        outcomes = []
-        for branch in branches:
-            self._scope.variables = dict(before)
-            self._run(branch)
-            outcomes.append(self._scope.variables)
-        names = dict.fromkeys(name for outcome in outcomes for name in outcome)
-        self._scope.variables = {name: union(outcome.get(name, ()) for outcome in outcomes) for name in names}
+        self._scope.take_any_of([partial(self._run, branch) for branch in branches])
 
     def _run_loop(self, loop: ast.For | ast.AsyncFor | ast.While) -> None:
         for _ in range(_MAX_PASSES):
             if isinstance(loop, ast.While):
                 self._evaluate(loop.test)
             else:
-                self._assign(loop.target, self._operations.iterate(self._evaluate(loop.iter)), Change.ASSIGNS)
+                self._assign(loop.target, self._operations.iterate(self._evaluate(loop.iter)), WriteKind.ASSIGNS)
             before = self._scope.outline()
             self._run_any_of([loop.body, []])
             if self._scope.outline() == before:
@@ -144,9 +137,9 @@ class Frame:
         """Let each variable of a pattern be the subject or one of its items."""
         for node in (node for case in cases for node in ast.walk(case.pattern)):
             if isinstance(node, (ast.MatchAs, ast.MatchStar)) and node.name:
-                self._scope.assign(node.name, union([subject, self._objects.contents(subject)]), Change.ASSIGNS)
+                self._scope.assign(node.name, union([subject, self._objects.contents(subject)]), WriteKind.ASSIGNS)
 
-    def _assign(self, target: ast.expr, values: Values, change: Change) -> None:
+    def _assign(self, target: ast.expr, values: Values, change: WriteKind) -> None:
         match target:
             case ast.Name(id=name):
                 self._scope.assign(name, values, change)
@@ -203,7 +196,7 @@ class Frame:
                 return union([self._evaluate(first), self._evaluate(second)])
             case ast.NamedExpr(target=target, value=value):
                 values = self._evaluate(value)
-                self._assign(target, values, Change.ASSIGNS)
+                self._assign(target, values, WriteKind.ASSIGNS)
                 return values
             case ast.Starred(value=value):
                 return self._operations.iterate(self._evaluate(value))
@@ -221,7 +214,7 @@ class Frame:
                 self._run_parts(expression)
         return OTHER
 
-    def _arguments(self, call: ast.Call) -> Arguments:
+    def _arguments(self, call: ast.Call) -> CallArguments:
         positional: list[Values] = []
         keywords: list[tuple[str, Values]] = []
         rest: list[Values] = []
@@ -233,7 +226,7 @@ class Frame:
                 rest.append(self._objects.contents(values))
             else:
                 keywords.append((keyword.arg, values))
-        return Arguments(tuple(positional), tuple(keywords), union(rest))
+        return CallArguments(tuple(positional), tuple(keywords), union(rest))
 
     def _container(self, node: ast.AST, items: Values) -> Values:
         made = self._made.setdefault(node, Made())
@@ -247,17 +240,16 @@ class Frame:
         return union([views, self._container(node, items)])
 
     def _display(self, display: ast.Tuple | ast.List | ast.Set | ast.Dict) -> Values:
-        made = self._made.setdefault(display, Made())
+        is_tuple = isinstance(display, ast.Tuple) and not any(isinstance(item, ast.Starred) for item in display.elts)
+        made = self._made.setdefault(display, Made(is_tuple=is_tuple))
         if isinstance(display, ast.Dict):
             for key, value in zip(display.keys, display.values, strict=True):
                 values = self._evaluate(value)
                 if key is None:
                     made.put(self._objects.contents(values))
                 else:
-                    self._operations.assign_item((made,), self._evaluate(key), values, Change.ASSIGNS)
+                    self._operations.assign_item((made,), self._evaluate(key), values, WriteKind.ASSIGNS)
             return (made,)
-        has_stars = any(isinstance(item, ast.Starred) for item in display.elts)
-        made.is_tuple = isinstance(display, ast.Tuple) and not has_stars
         for position, item in enumerate(display.elts):
             made.put(self._evaluate(item), position if made.is_tuple else None)
         return (made,)
@@ -265,20 +257,20 @@ class Frame:
     def _comprehension(self, node: ast.ListComp | ast.SetComp | ast.GeneratorExp | ast.DictComp) -> Values:
         outside = dict(self._scope.variables)
         for loop in node.generators:
-            self._assign(loop.target, self._operations.iterate(self._evaluate(loop.iter)), Change.ASSIGNS)
+            self._assign(loop.target, self._operations.iterate(self._evaluate(loop.iter)), WriteKind.ASSIGNS)
             for condition in loop.ifs:
                 self._evaluate(condition)
         if isinstance(node, ast.DictComp):
             self._evaluate(node.key)
         items = self._evaluate(node.value if isinstance(node, ast.DictComp) else node.elt)
-        self._scope.variables |= outside
+        self._scope.variables.update(outside)
         return self._container(node, items)
 
     def _closure(self, definition: Definition) -> Values:
         read = self._operations.later(definition, partial(self._read_closure, definition))
-        return (Closure(definition, self, read),)
+        return (NestedFunction(definition, self, read),)
 
-    def _read_closure(self, definition: Definition, arguments: Arguments) -> Values:
+    def _read_closure(self, definition: Definition, arguments: CallArguments) -> Values:
         parameters = definition.args
         names = [parameter.arg for parameter in (*parameters.posonlyargs, *parameters.args)]
         defaults = dict(zip(reversed(names), map(self._evaluate, reversed(parameters.defaults)), strict=False))
@@ -286,7 +278,7 @@ class Frame:
         return Frame(definition, scope, self._operations).read(arguments)
 
 
-def _change_by(target: ast.expr, value: ast.expr) -> Change:
+def _change_by(target: ast.expr, value: ast.expr) -> WriteKind:
     """An assignment accumulates if it reads what it writes, as ``counts[key] = counts.get(key, 0) + 1`` does."""
     written = target.value if isinstance(target, ast.Subscript) else target
     name = _last_name_of(written)
@@ -294,7 +286,7 @@ def _change_by(target: ast.expr, value: ast.expr) -> Change:
     is_read = any(
         type(node) is type(written) and _last_name_of(node) == name for part in read for node in ast.walk(part)
     )
-    return Change.ACCUMULATES if name and is_read else Change.ASSIGNS
+    return WriteKind.ACCUMULATES if name and is_read else WriteKind.ASSIGNS
 
 
 def _last_name_of(node: ast.AST) -> str:

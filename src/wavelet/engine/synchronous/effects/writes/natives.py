@@ -29,11 +29,11 @@ from wavelet.engine.synchronous.effects.writes.scope import imported
 from wavelet.engine.synchronous.effects.writes.values import (
     OTHER,
     SLICE,
-    Arguments,
-    Closure,
+    CallArguments,
     Existing,
     Made,
     Method,
+    NestedFunction,
     Unseen,
     Value,
     Values,
@@ -43,17 +43,17 @@ from wavelet.engine.synchronous.effects.writes.values import (
     tuple_of,
     union,
 )
-from wavelet.engine.synchronous.effects.writes.writer import Author, Change, Writer
+from wavelet.engine.synchronous.effects.writes.writer import Author, WriteKind, Writer
 from wavelet.waves.checks.user_code import is_installed
 
 _WRITING_METHODS = {
-    **dict.fromkeys(("append", "extend"), Change.APPENDS),
-    **dict.fromkeys(("add", "clear", "discard", "set", "setdefault", "update", "__setitem__"), Change.ASSIGNS),
-    **dict.fromkeys(("difference_update", "intersection_update", "move_to_end", "sort"), Change.ASSIGNS),
-    **dict.fromkeys(("appendleft", "extendleft", "insert", "pop", "popitem", "popleft", "push"), Change.ACCUMULATES),
-    **dict.fromkeys(("put", "put_nowait", "remove", "reverse", "rotate", "send", "subtract"), Change.ACCUMULATES),
-    **dict.fromkeys(("execute", "executemany", "write", "writelines", "writerow", "writerows"), Change.ACCUMULATES),
-    **dict.fromkeys(("symmetric_difference_update", "__delitem__", "__iadd__", "__next__"), Change.ACCUMULATES),
+    **dict.fromkeys(("append", "extend"), WriteKind.APPENDS),
+    **dict.fromkeys(("add", "clear", "discard", "set", "setdefault", "update", "__setitem__"), WriteKind.ASSIGNS),
+    **dict.fromkeys(("difference_update", "intersection_update", "move_to_end", "sort"), WriteKind.ASSIGNS),
+    **dict.fromkeys(("appendleft", "extendleft", "insert", "pop", "popitem", "popleft", "push"), WriteKind.ACCUMULATES),
+    **dict.fromkeys(("put", "put_nowait", "remove", "reverse", "rotate", "send", "subtract"), WriteKind.ACCUMULATES),
+    **dict.fromkeys(("execute", "executemany", "write", "writelines", "writerow", "writerows"), WriteKind.ACCUMULATES),
+    **dict.fromkeys(("symmetric_difference_update", "__delitem__", "__iadd__", "__next__"), WriteKind.ACCUMULATES),
 }
 """The methods that change a container or another native object, such as a file or a database's cursor."""
 _WRITING_METHODS_OF_ARRAYS = frozenset({"fill", "itemset", "partition", "put", "resize", "sort", "__setitem__"})
@@ -101,7 +101,7 @@ class Natives:
         self._reader = reader
         self._writer = writer
 
-    def method(self, method: Method, arguments: Arguments) -> Values:
+    def method(self, method: Method, arguments: CallArguments) -> Values:
         """Return what a method may return, and judge its writes."""
         receiver, name = method.receiver, method.name
         self._write_keywords(arguments)
@@ -110,7 +110,7 @@ class Natives:
         if name in ("__getattr__", "__getattribute__"):
             return OTHER  # the lookup that has led here has tried the object's attributes already
         if name == "shuffle":
-            self._write(arguments.at(0), Change.ACCUMULATES)
+            self._write(arguments.at(0), WriteKind.ACCUMULATES)
         if not isinstance(receiver, Existing):
             return holding(()) if name == "numpy" else self._method_of_container(receiver, name, arguments)
         if issubclass(receiver.kind, (Tensor, numpy.ndarray)):
@@ -121,18 +121,18 @@ class Natives:
             return self._members_of(receiver, name)
         if issubclass(receiver.kind, _GENERATORS):
             if not receiver.is_of_library:  # the global generators are always restored
-                self._write((receiver,), Change.ACCUMULATES)
+                self._write((receiver,), WriteKind.ACCUMULATES)
             return self.function(name, arguments)
         if receiver.kind is ContextVar and name == "get":
             return union([receiver.part(".get()", receiver.value.get(None)), (Unseen(f"{receiver.name}.get()"),)])
         return self._method_of_container(receiver, name, arguments)
 
-    def function(self, name: str, arguments: Arguments) -> Values:
+    def function(self, name: str, arguments: CallArguments) -> Values:
         """Return what a function or a class with this name may return, and judge its writes."""
         first = arguments.at(0)
         self._write_keywords(arguments)
         if name in _WRITING_FUNCTIONS or _is_in_place(name):
-            self._write(first, Change.ACCUMULATES)
+            self._write(first, WriteKind.ACCUMULATES)
         match name:
             case "getattr" if self._writer.site.author is not Author.USER and None in keys_in(arguments.at(1)):
                 return OTHER  # a library looks for a hook or a setting, and not for just any attribute
@@ -141,7 +141,7 @@ class Natives:
             case "setattr" | "delattr":
                 for owner in first:
                     for attribute in matching_names(owner, arguments.at(1)):
-                        self.assign_attribute(owner, attribute, arguments.at(2), Change.ASSIGNS)
+                        self.assign_attribute(owner, attribute, arguments.at(2), WriteKind.ASSIGNS)
             case "vars":
                 return self._objects.attribute(first, "__dict__")
             case "type":
@@ -152,7 +152,7 @@ class Natives:
                 return self._passed_on(name, arguments)
         return OTHER
 
-    def getter(self, kind: str, arguments: Arguments) -> Values:
+    def getter(self, kind: str, arguments: CallArguments) -> Values:
         """Return the result of calling an ``itemgetter`` or an ``attrgetter`` of the module `operator`."""
         return self._objects.subscript(arguments.at(0), OTHER) if kind == "itemgetter" else (Unseen("attrgetter(...)"),)
 
@@ -160,13 +160,13 @@ class Natives:
         """Return the items of a loop, and judge the advance of an iterator that is older than the call."""
         return union(map(self._items_of, iterables)) or OTHER
 
-    def assign_attribute(self, owner: Value, name: str, values: Values, change: Change) -> None:
+    def assign_attribute(self, owner: Value, name: str, values: Values, change: WriteKind) -> None:
         """Judge ``owner.name = value`` without the owner's own ``__setattr__``, and remember the value."""
         self._writer.attribute(owner, name, change)
         if isinstance(owner, (Existing, Made)):
             self._objects.stored_in(owner).put(values, name)
 
-    def assign_item(self, container: Value, index: Values, values: Values, change: Change) -> None:
+    def assign_item(self, container: Value, index: Values, values: Values, change: WriteKind) -> None:
         """Judge ``container[index] = value`` without the container's own ``__setitem__``, and remember the value."""
         is_module = isinstance(container, Existing) and issubclass(container.kind, nn.Module)
         if not is_module:
@@ -184,7 +184,7 @@ class Natives:
             self._writer.refuse(f"passes a string to {function}", "so Wavelet cannot tell what it changes")
         return union(imported(str(path), self._writer) for path in paths)
 
-    def _passed_on(self, name: str, arguments: Arguments) -> Values:
+    def _passed_on(self, name: str, arguments: CallArguments) -> Values:
         """Return the result of a function that may return its arguments' items or memory."""
         first = arguments.at(0)
         match name:
@@ -193,7 +193,7 @@ class Natives:
             case "slice":
                 return SLICE
             case "itemgetter" | "attrgetter":
-                return (Closure(name, None, partial(self.getter, name)),)
+                return (NestedFunction(name, None, partial(self.getter, name)),)
             case "zip" | "zip_longest":
                 return holding(tuple_of(*map(self.iterate, arguments.positional)))
             case "enumerate":
@@ -214,16 +214,16 @@ class Natives:
         objects = self._objects
         kind = iterable.kind if isinstance(iterable, Existing) else object
         if issubclass(kind, Iterator) and is_installed(kind):
-            self._write((iterable,), Change.ACCUMULATES)
+            self._write((iterable,), WriteKind.ACCUMULATES)
             return OTHER
         if method := objects.special_method(iterable, "__next__"):
-            return self._reader.read(method, Arguments(((iterable,),)))
+            return self._reader.read(method, CallArguments(((iterable,),)))
         if method := objects.special_method(iterable, "__iter__"):
-            iterators = self._reader.read(method, Arguments(((iterable,),)), is_lookup=True)
+            iterators = self._reader.read(method, CallArguments(((iterable,),)), is_lookup=True)
             return self.iterate(tuple(iterator for iterator in iterators if iterator != iterable))
         return objects.keys((iterable,)) if issubclass(kind, dict) else objects.subscript((iterable,), OTHER)
 
-    def _method_of_container(self, receiver: Value, name: str, arguments: Arguments) -> Values:
+    def _method_of_container(self, receiver: Value, name: str, arguments: CallArguments) -> Values:
         items = self._objects.native_items
         if name in _WRITING_METHODS:
             added = arguments.flattened()
@@ -244,7 +244,7 @@ class Natives:
     def _method_of_array(self, array: Existing, name: str) -> Values:
         is_tensor = issubclass(array.kind, Tensor) and not array.is_exported
         if _is_in_place(name) or (name in _WRITING_METHODS_OF_ARRAYS and not is_tensor):
-            self._write((array,), Change.ACCUMULATES)
+            self._write((array,), WriteKind.ACCUMULATES)
         if name == "numpy":
             return (array.exported(),)
         return (array,) if name in _VIEWS or _is_in_place(name) else OTHER
@@ -260,12 +260,12 @@ class Natives:
             return found
         return holding(tuple_of(OTHER, found) if name.startswith(("named_", "items")) else found)
 
-    def _write_keywords(self, arguments: Arguments) -> None:
+    def _write_keywords(self, arguments: CallArguments) -> None:
         for keyword, values in arguments.keywords:
             if keyword in ("out", "file", "generator"):
-                self._write(tuple(filterfalse(_is_standard_stream, values)), Change.ACCUMULATES)
+                self._write(tuple(filterfalse(_is_standard_stream, values)), WriteKind.ACCUMULATES)
 
-    def _write(self, targets: Values, change: Change) -> None:
+    def _write(self, targets: Values, change: WriteKind) -> None:
         for target in targets:
             self._writer.contents(target, change)
 

@@ -20,7 +20,7 @@ from wavelet.engine.synchronous.effects.writes.values import (
     OTHER,
     SCALARS,
     SLICE,
-    Arguments,
+    CallArguments,
     Existing,
     Literal,
     Made,
@@ -50,13 +50,15 @@ class Reader(Protocol):
     def can_read(self, function: Any) -> bool:
         """Whether a function is Python code that is read, and not only known by its name."""
 
-    def read(self, function: FunctionType, arguments: Arguments, *, is_lookup: bool = False) -> Values:
+    def read(self, function: FunctionType, arguments: CallArguments, *, is_lookup: bool = False) -> Values:
         """Return what a function may return."""
 
-    def read_at(self, site: Site, code: Hashable, arguments: Arguments, body: Callable[[Arguments], Values]) -> Values:
+    def read_at(
+        self, site: Site, code: Hashable, arguments: CallArguments, body: Callable[[CallArguments], Values]
+    ) -> Values:
         """Read a function's body at a site."""
 
-    def call(self, callees: Values, arguments: Arguments) -> Values:
+    def call(self, callees: Values, arguments: CallArguments) -> Values:
         """Return what a call may return."""
 
 
@@ -115,7 +117,7 @@ class Objects:
         found = []
         for container in containers:
             if method := self.special_method(container, "__getitem__"):
-                found.append(self._reader.read(method, Arguments(((container,), index)), is_lookup=True))
+                found.append(self._reader.read(method, CallArguments(((container,), index)), is_lookup=True))
             else:
                 found.append(self.native_items(container, index))
         return union(found) or OTHER
@@ -176,7 +178,7 @@ class Objects:
         if not is_held and (member := self._member(owner, classes, name)):
             return member
         if not is_held and (fallback := self.special_method(owner, "__getattr__")):
-            return self._reader.read(fallback, Arguments(((owner,), (Literal(name),))), is_lookup=True)
+            return self._reader.read(fallback, CallArguments(((owner,), (Literal(name),))), is_lookup=True)
         return OTHER if self._restored.will_search(owner.value, name) else (Unseen(f"{owner.name}.{name}"),)
 
     def _member(self, owner: Value, classes: tuple[type, ...], name: str) -> Values:
@@ -206,13 +208,13 @@ class Objects:
         getter = type(descriptor).__get__
         if not self._reader.can_read(getter):
             return OTHER
-        return self._reader.read(getter, Arguments((existing("descriptor", descriptor), (owner,))), is_lookup=True)
+        return self._reader.read(getter, CallArguments((existing("descriptor", descriptor), (owner,))), is_lookup=True)
 
     def _property(self, owner: Value, name: str, member: Any) -> Values:
         is_cached = type(member) is cached_property
         getter = member.func if is_cached else member.fget
         is_read = self._reader.can_read(getter)
-        result = self._reader.read(getter, Arguments(((owner,),)), is_lookup=True) if is_read else OTHER
+        result = self._reader.read(getter, CallArguments(((owner,),)), is_lookup=True) if is_read else OTHER
         if not isinstance(owner, Existing):
             return result
         path = f"{owner.name}.{name}"  # the user does not know the private attributes behind it

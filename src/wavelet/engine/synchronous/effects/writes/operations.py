@@ -9,7 +9,7 @@ from wavelet.engine.synchronous.effects.writes.natives import Natives
 from wavelet.engine.synchronous.effects.writes.objects import ARRAYS, BUILTIN_CONTAINERS, Objects, Reader
 from wavelet.engine.synchronous.effects.writes.values import (
     OTHER,
-    Arguments,
+    CallArguments,
     Existing,
     Literal,
     Made,
@@ -18,7 +18,7 @@ from wavelet.engine.synchronous.effects.writes.values import (
     holding,
     union,
 )
-from wavelet.engine.synchronous.effects.writes.writer import Author, Change, Writer
+from wavelet.engine.synchronous.effects.writes.writer import Author, WriteKind, Writer
 from wavelet.waves.checks.reach import CONTAINERS, FLAT_ARRAYS
 from wavelet.waves.checks.user_code import is_library_file
 
@@ -44,9 +44,9 @@ class Operations:
         """Note the line that is being read, for the message."""
         site = self._writer.site
         if site.author is Author.USER:
-            self._writer.site = site._replace(line=f"{site.file}:{number}")
+            self._writer.move_to(site._replace(line=f"{site.file}:{number}"))
 
-    def later(self, code: Hashable, body: Callable[[Arguments], Values]) -> Callable[[Arguments], Values]:
+    def later(self, code: Hashable, body: Callable[[CallArguments], Values]) -> Callable[[CallArguments], Values]:
         """Return a function that reads the body of a nested function as code of the present author."""
         site = self._writer.site
         return lambda arguments: self._reader.read_at(site, code, arguments, body)
@@ -66,26 +66,26 @@ class Operations:
             result = result or self._call_special(target, f"__{operator}__", operand)
             if result is None and _changes_in_place(target):
                 is_sequence = isinstance(target, Existing) and issubclass(target.kind, (list, deque))
-                change = Change.APPENDS if is_sequence and operator == "add" else Change.ACCUMULATES
+                change = WriteKind.APPENDS if is_sequence and operator == "add" else WriteKind.ACCUMULATES
                 added = self.objects.contents(tuple(filter(_is_container, operand)))
                 self._natives.assign_item(target, OTHER, added, change)
                 result = (target,)
             results.append(result or OTHER)
         return union(results)
 
-    def assign_attribute(self, owners: Values, name: str, values: Values, change: Change) -> None:
+    def assign_attribute(self, owners: Values, name: str, values: Values, change: WriteKind) -> None:
         """Judge ``owner.name = value``."""
         for owner in owners:
             setter = self.objects.setter_of(owner, name)
             intercepting = self.objects.special_method(owner, "__setattr__")
             if setter is not None:
-                self._reader.read(setter, Arguments(((owner,), values)))
+                self._reader.read(setter, CallArguments(((owner,), values)))
             elif intercepting is not None and not is_library_file(intercepting.__code__.co_filename):
-                self._reader.read(intercepting, Arguments(((owner,), (Literal(name),), values)))
+                self._reader.read(intercepting, CallArguments(((owner,), (Literal(name),), values)))
             else:
                 self._natives.assign_attribute(owner, name, values, change)
 
-    def assign_item(self, containers: Values, index: Values, values: Values, change: Change) -> None:
+    def assign_item(self, containers: Values, index: Values, values: Values, change: WriteKind) -> None:
         """Judge ``container[index] = value``."""
         for container in containers:
             if self._call_special(container, "__setitem__", index, values) is None:
@@ -103,7 +103,7 @@ class Operations:
     def _call_special(self, owner: Value, name: str, *arguments: Values) -> Values | None:
         """Return the result of a special method, or None if the object has none whose code is read."""
         method = self.objects.special_method(owner, name)
-        return None if method is None else self._reader.read(method, Arguments(((owner,), *arguments)))
+        return None if method is None else self._reader.read(method, CallArguments(((owner,), *arguments)))
 
 
 def _is_container(value: Value) -> bool:

@@ -6,20 +6,29 @@ import ast
 import builtins
 import importlib.machinery
 import sys
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from types import FunctionType
 
 from wavelet.engine.synchronous.effects.writes.objects import Objects
 from wavelet.engine.synchronous.effects.writes.sources import names_of
-from wavelet.engine.synchronous.effects.writes.values import OTHER, Arguments, Literal, Made, Values, existing, union
-from wavelet.engine.synchronous.effects.writes.writer import Author, Change, Writer
+from wavelet.engine.synchronous.effects.writes.values import (
+    OTHER,
+    CallArguments,
+    Literal,
+    Made,
+    Values,
+    existing,
+    union,
+)
+from wavelet.engine.synchronous.effects.writes.writer import Author, WriteKind, Writer
 from wavelet.waves.checks.held import UNSET, contents_of
 from wavelet.waves.checks.user_code import is_library_file
 
 
 @dataclass
-class Scope:
+class FunctionScope:
     """The variables of one call.
 
     Args:
@@ -32,13 +41,13 @@ class Scope:
     objects: Objects
     writer: Writer
     defaults: dict[str, Values]
-    outer: Scope | None = None
+    outer: FunctionScope | None = None
     variables: dict[str, Values] = field(init=False, default_factory=dict)
     _declared: dict[str, type] = field(init=False, default_factory=dict)
     _first_argument: Values = field(init=False, default=())
 
     @classmethod
-    def of(cls, function: FunctionType, objects: Objects, writer: Writer) -> Scope:
+    def of(cls, function: FunctionType, objects: Objects, writer: Writer) -> FunctionScope:
         """Return the scope for a call of a function that exists already."""
         code = function.__code__
         names = code.co_varnames[: code.co_argcount]
@@ -49,7 +58,7 @@ class Scope:
         }
         return cls(function, objects, writer, values)
 
-    def bind(self, parameters: ast.arguments, arguments: Arguments) -> None:
+    def bind(self, parameters: ast.arguments, arguments: CallArguments) -> None:
         """Give the parameters their values."""
         names = [parameter.arg for parameter in (*parameters.posonlyargs, *parameters.args)]
         given = dict(zip(names, arguments.positional, strict=False)) | dict(arguments.keywords)
@@ -85,11 +94,21 @@ class Scope:
         value = self.function.__globals__.get(name, vars(builtins).get(name))
         return existing(name, value, is_of_library=is_library_file(code.co_filename))
 
+    def take_any_of(self, branches: Iterable[Callable[[], None]]) -> None:
+        """Read each branch from the present variables, which may then hold what any of the branches leaves."""
+        before, outcomes = self.variables, []
+        for read_branch in branches:
+            self.variables = dict(before)
+            read_branch()
+            outcomes.append(self.variables)
+        names = dict.fromkeys(name for outcome in outcomes for name in outcome)
+        self.variables = {name: union(outcome.get(name, ()) for outcome in outcomes) for name in names}
+
     def all_globals(self) -> Values:
         """Return the result of ``globals()``."""
         return existing("globals()", self.function.__globals__)
 
-    def assign(self, name: str, values: Values, change: Change) -> None:
+    def assign(self, name: str, values: Values, change: WriteKind) -> None:
         """Give a variable new values, and judge the write if the variable outlives the call."""
         declaration = self._declared.get(name)
         if declaration is None:

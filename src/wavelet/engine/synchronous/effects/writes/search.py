@@ -19,7 +19,7 @@ from wavelet._utils._torch.interception import without_modes
 from wavelet._utils._torch.modules import forward_hooks_of, global_forward_hooks
 from wavelet.engine.synchronous.effects.writes.calls import Calls
 from wavelet.engine.synchronous.effects.writes.restored import Restored, outline_of
-from wavelet.engine.synchronous.effects.writes.values import OTHER, Arguments, Values, existing, union
+from wavelet.engine.synchronous.effects.writes.values import OTHER, CallArguments, Values, existing, union
 from wavelet.engine.synchronous.effects.writes.writer import CannotRestore
 from wavelet.waves.checks.reach import Reach
 from wavelet.waves.checks.user_code import UserCode
@@ -60,11 +60,11 @@ def unrestored_write(code: UserCode, reach: Reach, tree: ModuleTree) -> str:
     takes_model = code.owner is not tree.root  # a module's own step takes only the batch
     try:
         with without_modes():
-            calls.call(_step_of(code), Arguments((modules[id(tree.root)],) if takes_model else (), rest=OTHER))
-            calls.call(calls.objects.attribute(all_modules, "forward"), Arguments(rest=OTHER))
+            calls.call(_step_of(code), CallArguments((modules[id(tree.root)],) if takes_model else (), rest=OTHER))
+            calls.call(calls.objects.attribute(all_modules, "forward"), CallArguments(rest=OTHER))
             for key, module in restored.modules.items():
-                calls.call(_hooks(forward_hooks_of(module)), Arguments((modules[key],), rest=OTHER))
-            calls.call(_hooks(global_forward_hooks()), Arguments((all_modules,), rest=OTHER))
+                calls.call(_hooks(forward_hooks_of(module)), CallArguments((modules[key],), rest=OTHER))
+            calls.call(_hooks(global_forward_hooks()), CallArguments((all_modules,), rest=OTHER))
     except CannotRestore as finding:
         return str(finding)
     except RecursionError:

@@ -99,7 +99,7 @@ class Method:
 
 
 @dataclass(frozen=True)
-class Arguments:
+class CallArguments:
     """The arguments of a call. ``rest`` holds those that were unpacked with stars, and so may fill any parameter."""
 
     positional: tuple[Values, ...] = ()
@@ -110,11 +110,11 @@ class Arguments:
         """Return the possibilities for a positional argument."""
         return self.positional[index] if index < len(self.positional) else self.rest
 
-    def after(self, first: Values) -> Arguments:
+    def after(self, first: Values) -> CallArguments:
         """Return the arguments with another one in front, such as a method's object."""
         return replace(self, positional=(first, *self.positional))
 
-    def without_first(self) -> Arguments:
+    def without_first(self) -> CallArguments:
         """Return the arguments from the second on."""
         return replace(self, positional=self.positional[1:])
 
@@ -124,15 +124,15 @@ class Arguments:
 
 
 @dataclass(frozen=True)
-class Closure:
+class NestedFunction:
     """A function that ``caller`` defines. ``read`` reads its body for some arguments, and returns its result."""
 
     definition: Hashable
     caller: Hashable
-    read: Callable[[Arguments], Values] = field(compare=False)
+    read: Callable[[CallArguments], Values] = field(compare=False)
 
 
-Value: TypeAlias = Other | Literal | Existing | Unseen | Made | Method | Closure
+Value: TypeAlias = Other | Literal | Existing | Unseen | Made | Method | NestedFunction
 Values: TypeAlias = tuple[Value, ...]
 OTHER: Values = (Other(),)
 SLICE: Values = (Other(),)

@@ -7,10 +7,10 @@ from types import FunctionType
 
 from wavelet.engine.synchronous.effects.writes.natives import may_write_by_name
 from wavelet.engine.synchronous.effects.writes.objects import ARRAYS, Reader
-from wavelet.engine.synchronous.effects.writes.scope import Scope
+from wavelet.engine.synchronous.effects.writes.scope import FunctionScope
 from wavelet.engine.synchronous.effects.writes.sources import nested_in
-from wavelet.engine.synchronous.effects.writes.values import OTHER, Arguments, Existing, Method, Values, union
-from wavelet.engine.synchronous.effects.writes.writer import Change
+from wavelet.engine.synchronous.effects.writes.values import OTHER, CallArguments, Existing, Method, Values, union
+from wavelet.engine.synchronous.effects.writes.writer import WriteKind
 from wavelet.waves.checks.reach import CONTAINERS, FLAT_ARRAYS
 from wavelet.waves.checks.user_code import is_library_file, names_in
 
@@ -18,7 +18,7 @@ _NUM_STEPS = 6
 """How many attributes and items are followed in a row. ``self.trainer.val_dataloaders[0].dataset.rows[i]`` has six."""
 
 
-def read_without_source(scope: Scope, arguments: Arguments, reader: Reader) -> Values:
+def read_without_source(scope: FunctionScope, arguments: CallArguments, reader: Reader) -> Values:
     """Take each of the function's writes to go to anything that it names, and return all of that."""
     code, objects, writer = scope.function.__code__, scope.objects, scope.writer
     names = names_in(code)
@@ -36,11 +36,11 @@ def read_without_source(scope: Scope, arguments: Arguments, reader: Reader) -> V
     if any(map(may_write_by_name, names.attributes.whole)) or any(map(_is_write, instructions)):
         for value in owned:
             if issubclass(value.kind, (*CONTAINERS, *FLAT_ARRAYS, *ARRAYS)):
-                writer.contents(value, Change.ACCUMULATES)
+                writer.contents(value, WriteKind.ACCUMULATES)
     for value in owned:
         for name in sorted(names.assigned.among(objects.attribute_names_of(value))):
-            writer.attribute(value, name, Change.ACCUMULATES)
-    reader.call(tuple(filter(_is_users_function, found)), Arguments(rest=OTHER))
+            writer.attribute(value, name, WriteKind.ACCUMULATES)
+    reader.call(tuple(filter(_is_users_function, found)), CallArguments(rest=OTHER))
     return OTHER
 
 

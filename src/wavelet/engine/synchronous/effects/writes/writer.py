@@ -18,7 +18,7 @@ from wavelet.engine.synchronous.effects.writes.restored import Restored
 from wavelet.engine.synchronous.effects.writes.values import Existing, Unseen, Value
 
 
-class Change(Enum):
+class WriteKind(Enum):
     """What a write does if it is repeated."""
 
     ASSIGNS = auto()
@@ -62,23 +62,27 @@ class Writer:
     """Raises `CannotRestore` for a write that counts and would not be undone.
 
     Attributes:
-        site: Where the search is. Whoever reads code keeps it up to date.
+        site: Where the search is.
     """
 
     def __init__(self, restored: Restored, site: Site) -> None:
         self._restored = restored
         self.site = site
 
-    def contents(self, target: Value, change: Change) -> None:
+    def move_to(self, site: Site) -> None:
+        """Note where the search goes on."""
+        self.site = site
+
+    def contents(self, target: Value, change: WriteKind) -> None:
         """Judge a write to the items of a container, the values of an array, or the state of a native object."""
         if isinstance(target, Existing):
             is_read_only = issubclass(target.kind, numpy.ndarray) and not target.value.flags.writeable
-            is_restored = self._restored.has_end if change is Change.APPENDS else self._restored.has_contents
+            is_restored = self._restored.has_end if change is WriteKind.APPENDS else self._restored.has_contents
             if is_read_only or (is_restored(target.value) and not target.is_exported):
                 return
         self._judge(target, "", change)
 
-    def attribute(self, owner: Value, name: str, change: Change) -> None:
+    def attribute(self, owner: Value, name: str, change: WriteKind) -> None:
         """Judge the assignment or the deletion of an attribute."""
         if isinstance(owner, Existing):
             keeps_attributes_as_contents = issubclass(owner.kind, (dict, Tensor))
@@ -88,12 +92,12 @@ class Writer:
                 return
         self._judge(owner, f".{name}", change)
 
-    def global_variable(self, variables: dict[str, Any], name: str, change: Change) -> None:
+    def global_variable(self, variables: dict[str, Any], name: str, change: WriteKind) -> None:
         """Judge the assignment of a global variable."""
         if not self._restored.has_global(variables, name) and self._counts(change, is_of_library=self._is_in_library):
             self._refuse_change(name)
 
-    def cell(self, cell: CellType, name: str, change: Change) -> None:
+    def cell(self, cell: CellType, name: str, change: WriteKind) -> None:
         """Judge the assignment of a closure's variable."""
         if not self._restored.has_cell(cell) and self._counts(change, is_of_library=False):
             self._refuse_change(name)
@@ -107,17 +111,17 @@ class Writer:
     def _is_in_library(self) -> bool:
         return self.site.author is not Author.USER
 
-    def _judge(self, target: Value, suffix: str, change: Change) -> None:
+    def _judge(self, target: Value, suffix: str, change: WriteKind) -> None:
         if isinstance(target, Existing) and self._counts(change, is_of_library=target.is_of_library):
             self._refuse_change(f"{target.name}{suffix}")
         # A library has many attributes that stay None, with code for the case that they do not.
         if isinstance(target, Unseen) and not self._is_in_library:
             self._refuse_change(f"{target.name}{suffix}")
 
-    def _counts(self, change: Change, *, is_of_library: bool) -> bool:
+    def _counts(self, change: WriteKind, *, is_of_library: bool) -> bool:
         if self.site.author is Author.LOOKUP:
             return False
-        return change is not Change.ASSIGNS or not (is_of_library or self.site.author is Author.LIBRARY)
+        return change is not WriteKind.ASSIGNS or not (is_of_library or self.site.author is Author.LIBRARY)
 
     def _refuse_change(self, name: str) -> NoReturn:
         self.refuse(f"may change {name!r}", "which Wavelet could not restore after an extra call")
