@@ -88,7 +88,8 @@ def test_reasons_are_one_line():
     assert reason(ValueError()) == "ValueError"
 
 
-def test_environments():
+def test_environments(monkeypatch):
+    monkeypatch.setattr("wavelet.devices.allocator._users", set())  # an earlier test's engine may be uncollected
     base = {"HOME": "/home", "LD_PRELOAD": "/lib/libsomething.so"}
     assert environment(standard_allocator(), base) == {"HOME": "/home"}
     with pytest.raises(ValueError, match="unknown allocator 'hoard'"):
