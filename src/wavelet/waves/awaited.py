@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Any
-from weakref import WeakKeyDictionary, ref
+from weakref import WeakKeyDictionary
 
 from torch import Tensor, UntypedStorage, nn
 
@@ -42,20 +42,17 @@ class AwaitedTensors:
 
     def __init__(self) -> None:
         self._owners: WeakKeyDictionary[UntypedStorage, set[int]] = WeakKeyDictionary()  # the ids of their bases
-        self._unsorted: list[ref[Tensor]] = []  # most forwards write nothing, and never need the owners
 
     def add(self, tensors: Sequence[Tensor]) -> None:
         """Note the tensors that an operator will read."""
-        self._unsorted += map(ref, tensors)
+        with without_modes():  # a weak reference to the tensor itself would make ``swap_tensors`` raise
+            for tensor in filter(has_own_storage, tensors):
+                self._owners.setdefault(tensor.untyped_storage(), set()).add(_owner_of(tensor))
 
     def may_change_unnoticed(self, func: Any, args: Any, kwargs: dict[str, Any]) -> bool:
         """Whether a call may change one of the tensors in a way that its version does not show."""
         if func == _ASSIGN_DATA:
             return True
-        while self._unsorted:
-            tensor = self._unsorted.pop()()
-            if tensor is not None and has_own_storage(tensor):
-                self._owners.setdefault(tensor.untyped_storage(), set()).add(_owner_of(tensor))
         if func in _HAND_OUT_MEMORY:
             return has_own_storage(args[0]) and args[0].untyped_storage() in self._owners
         for target in written_by(func, args, kwargs):
