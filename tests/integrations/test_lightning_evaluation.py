@@ -133,12 +133,16 @@ def test_a_step_that_writes_a_file_does_so_once_and_in_inference_mode(tmp_path):
     assert (tmp_path / "sizes").read_text() == "12 True\n" * 16
 
 
-class EditsForHook(Texts):
-    def validation_step(self, batch):
-        batch["scores"] = self(batch)
+@pytest.mark.parametrize("inference_mode", [True, False])
+def test_a_hook_reads_what_the_step_has_added_to_the_batch(inference_mode):
+    class EditsForHook(Texts):
+        def validation_step(self, batch):
+            batch["scores"] = self(batch)
 
-    def on_validation_batch_end(self, outputs, batch, batch_idx):
-        self.kept.append(batch["scores"])
+        def on_validation_batch_end(self, outputs, batch, batch_idx):
+            self.kept.append(batch["scores"])
+
+    assert is_fast(compare(EditsForHook, inference_mode=inference_mode))
 
 
 class TakesIterator(Texts):
@@ -154,10 +158,7 @@ class NeedsGradients(Texts):
         self.kept.append(self(batch).requires_grad)
 
 
-@pytest.mark.parametrize(
-    ("kind", "reason"),
-    [(EditsForHook, "edits a batch"), (TakesIterator, "dataloader_iter"), (NeedsGradients, "gradients")],
-)
+@pytest.mark.parametrize(("kind", "reason"), [(TakesIterator, "dataloader_iter"), (NeedsGradients, "gradients")])
 def test_a_step_that_cannot_be_repeated_runs_as_it_is(kind, reason):
     assert reason in compare(kind, inference_mode=False).reason
 

@@ -84,6 +84,7 @@ SWAPS = {
     "functional_call": lambda model, ids, other: functional_call(model, {"head.weight": other["weight"]}, ids),
 }
 KEEP_SKIPPING = {"data", "data of a plain tensor", "load_state_dict", "functional_call"}
+KEEP_SKIPPING_IN_EVALUATION = {*KEEP_SKIPPING, "copy to a plain tensor"}
 
 
 class Swapping:
@@ -92,7 +93,8 @@ class Swapping:
     def __init__(self, model, swap):
         self.swap = SWAPS[swap]
         self.other = {"weight": model.head.weight.detach().clone(), "scale": model.scale.clone()}
-        self.other["parameter"] = nn.Parameter(self.other["weight"].clone())
+        if swap == "load_state_dict":  # a write that might reach a loose parameter would make the step run once
+            self.other["parameter"] = nn.Parameter(self.other["weight"].clone())
 
     def differ(self):
         for tensor in self.other.values():
@@ -119,7 +121,7 @@ def test_in_evaluation(swap):
             plain_function.differ()
         with torch.no_grad():
             torch.testing.assert_close(evaluator(texts(seed)), plain_function(plain, texts(seed)))
-        assert evaluator.schedule.computed < 1 or swap not in KEEP_SKIPPING, evaluator.schedule
+        assert (evaluator.schedule.computed < 1) == (swap in KEEP_SKIPPING_IN_EVALUATION), evaluator.schedule
         assert "padding" not in evaluator.schedule.reason
     torch.testing.assert_close((model.state_dict(), function.other), (plain.state_dict(), plain_function.other))
 

@@ -1,4 +1,4 @@
-"""Detects that a Lightning step edits its batch for a later hook. An optimized call would edit only a copy."""
+"""Detects that a ``training_step`` edits its batch for a later hook. An optimized call would edit only a copy."""
 
 from __future__ import annotations
 

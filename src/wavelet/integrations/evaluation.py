@@ -12,7 +12,6 @@ from wavelet._utils.attributes import replaced_attributes
 from wavelet._utils.blame import delegate
 from wavelet.engine.common.options import Tuning
 from wavelet.engine.synchronous.evaluation.runtime import EvaluationRuntime
-from wavelet.integrations.batch_edits import noticing_edits
 from wavelet.integrations.recording import Recording
 from wavelet.integrations.summary import SUMMARY
 from wavelet.waves.checks.user_code import UserCode
@@ -32,7 +31,6 @@ class EvaluationStep(NamedTuple):
         call: Runs the step on a batch, as the trainer would.
         code: Where the user's code is. The methods that it names as postponed are called once, after the step.
         surround: Returns a context for each call that may be repeated.
-        is_batch_read: Returns whether a hook reads the batch after the step, and so would miss an edit of a copy.
     """
 
     kind: Hashable
@@ -40,7 +38,6 @@ class EvaluationStep(NamedTuple):
     call: Callable[[Any], Any]
     code: UserCode
     surround: Callable[[], AbstractContextManager[Any]] = nullcontext
-    is_batch_read: Callable[[], bool] = lambda: False
 
 
 class ToolEvaluations:
@@ -85,11 +82,7 @@ class ToolEvaluations:
             nonlocal recording
             recording = Recording(is_whole=True)
             stand_ins = {name: recording.postponed_log(name, logger) for name, logger in loggers.items()}
-            with (
-                replaced_attributes(owner, **stand_ins),
-                step.surround(),
-                noticing_edits(samples, evaluation.guard) if step.is_batch_read() else nullcontext(),
-            ):
+            with replaced_attributes(owner, **stand_ins), step.surround():
                 return delegate(step.call, samples), recording.arguments()  # an audit compares both
 
         def plain_call() -> tuple[Any, Any]:

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torchmetrics import Metric
 
-from wavelet.integrations.batch_edits import is_batch_read_by
 from wavelet.integrations.evaluation import EvaluationStep, ToolEvaluations
 from wavelet.integrations.lightning_steps import user_code
 from wavelet.integrations.summary import SUMMARY
@@ -44,7 +42,6 @@ def evaluation_step(strategy: Any, stage: str, plain_step: Callable[..., Any], /
         model=module,
         call=lambda samples: plain_step(samples, *indexes, **kwargs),
         code=user_code(module)._replace(function=getattr(module, f"{stage}_step")),
-        is_batch_read=partial(is_batch_read_by, f"on_{stage}_batch_end", module),
     )
     return evaluations.run(step, batch)
 

@@ -148,6 +148,13 @@ MUTANTS = [
         f"{TESTS}::test_a_forward_hook_collects_each_samples_activations_once",
     ),
     Mutant(
+        "evaluation-edits",
+        "engine/synchronous/evaluation/runtime.py",
+        "self._edits.apply_to(batch)",
+        "pass",
+        f"{TESTS}::test_the_callers_batch_gets_the_functions_edits_once",
+    ),
+    Mutant(
         "effects-outlet",
         GUARD,
         "outlet := outlet_in(reach)",

@@ -24,6 +24,7 @@ import traceback
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
+from itertools import islice
 from typing import Any
 
 import torch
@@ -87,8 +88,9 @@ class ChannelsLast(Kernel):
     @staticmethod
     def suits(modules: Sequence[nn.Module]) -> bool:
         """One convolution alone would not pay for its conversions."""
-        wide = [module for module in modules if isinstance(module, nn.Conv2d) and module.out_channels >= MIN_CHANNELS]
-        return len(wide) > 1
+        wide = (module for module in modules if isinstance(module, nn.Conv2d) and module.out_channels >= MIN_CHANNELS)
+        first_two = list(islice(wide, 2))  # every step asks, also one that runs plainly
+        return len(first_two) == 2
 
     @staticmethod
     def gains_in_small_forward(work: float) -> bool:

@@ -57,7 +57,7 @@ _LIBRARY_DEPTH = 3
 _MAX_RECURSION = 8
 """Like a loop, a recursion follows a linked list further than `Reach` does."""
 _MAX_READS = 20_000
-"""Reading so many functions takes some seconds. A trainer of TRL needs about a hundred."""
+"""Reading so many functions takes some seconds. A trainer of TRL needs fewer than twenty."""
 
 
 class Calls:

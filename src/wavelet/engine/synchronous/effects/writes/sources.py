@@ -12,7 +12,7 @@ from typing import TypeAlias
 
 Definition: TypeAlias = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
 _MAX_REMEMBERED = 512
-"""How many trees are kept. A search of a trainer's step reads about fifty functions."""
+"""How many trees are kept. A model of the user's own may need a few for each of its classes."""
 
 
 def definitions_of(function: FunctionType) -> list[Definition]:
