@@ -49,6 +49,12 @@ def count(values):
     global num_samples
     num_samples += len(values)
 
+def report(table, value):
+    add_row(table, value)
+
+def add_row(table, value):
+    table.loc[len(table)] = value
+
 def notify(value):
     for listener in listeners:
         listener(value)

@@ -159,7 +159,7 @@ MUTANTS = [
         GUARD,
         "outlet := outlet_in(reach)",
         "outlet := None",
-        f"{TESTS}::test_a_librarys_accumulator_gets_each_sample_once[pandas]",
+        f"{TESTS}::test_a_librarys_accumulator_gets_each_sample_once",
     ),
     Mutant(
         "effects-stop",

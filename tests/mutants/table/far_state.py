@@ -31,6 +31,14 @@ MUTANTS = [
         f"{BEYOND}[variable_of_an_initializer-training-0]",
     ),
     Mutant(
+        "far-state-table",
+        f"{WRITES}/natives.py",
+        "not only_reads(name, arguments)",
+        "False",
+        "tests/engine/synchronous/effects/test_tables.py::test_a_table_that_is_written_is_the_plain_loops"
+        "[list_in_a_cell-evaluation-4]",
+    ),
+    Mutant(
         "far-state-grows",
         f"{WRITES}/search.py",
         "outline in self._harmless",

@@ -23,7 +23,7 @@ def operators_named(*names: str) -> set[Any]:
 
 TOKEN_WISE = operators_named(
     *("gelu", "silu", "relu", "leaky_relu", "elu", "mish", "softplus", "tanh", "sigmoid", "erf", "exp", "neg"),
-    *("sqrt", "rsqrt", "square", "pow", "__pow__", "clone", "hardswish", "logsigmoid"),
+    *("sqrt", "rsqrt", "square", "pow", "__pow__", "clone", "hardswish", "logsigmoid", "log1p"),
 )
 """Operators whose result for a token depends on that token's row of their first argument alone."""
 NORMS = {F.layer_norm, F.rms_norm}

@@ -268,22 +268,28 @@ def test_a_forward_hook_collects_each_samples_activations_once():
     torch.testing.assert_close(features, [convolutional()[:4](images(seed)) for seed in range(3)])
 
 
-@pytest.mark.parametrize("library", ["pandas", "sklearn.preprocessing"])
-def test_a_librarys_accumulator_gets_each_sample_once(library):
-    module = pytest.importorskip(library)
-    accumulator = module.DataFrame(columns=["samples"]) if library == "pandas" else module.StandardScaler()
+def test_a_librarys_accumulator_gets_each_sample_once():
+    scaler = pytest.importorskip("sklearn.preprocessing").StandardScaler()
 
     def function(model, batch):
-        if library == "pandas":
-            accumulator.loc[len(accumulator)] = len(pooled(model, batch))
-        else:
-            accumulator.partial_fit(pooled(model, batch).numpy())
+        scaler.partial_fit(pooled(model, batch).numpy())
 
     evaluator = wavelet.Evaluator(Text().eval(), function)
     for seed in range(4):
         evaluator(texts(seed))
-    assert (accumulator["samples"].sum() if library == "pandas" else accumulator.n_samples_seen_) == 48
+    assert scaler.n_samples_seen_ == 48
     assert "only once" in evaluator.schedule.reason
+
+
+def test_the_pooling_of_splade_skips_the_padding():
+    """An audit's outliers would be NaN after ``log1p``, which the mask's zeros do not remove."""
+
+    def function(model, batch):
+        mask = batch["attention_mask"]
+        return (torch.log1p(model(batch["ids"], mask).relu()) * mask[..., None]).amax(1)
+
+    schedules = evaluated_like_plain(Text().eval(), function, map(texts, range(3)))
+    assert all(schedule.computed < 1 for schedule in schedules)
 
 
 @pytest.mark.parametrize("first_write", [0, 2])

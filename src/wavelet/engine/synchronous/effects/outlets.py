@@ -42,9 +42,9 @@ _LOGGER_MEMBERS = frozenset(
     {"experiment", "log_audio", "log_hyperparams", "log_image", "log_metrics", "log_table", "log_text", "log_video"}
 )
 """Lightning's loggers lie behind properties, so only these names show that a step uses one."""
-_MEMBERS_OF_ACCUMULATORS = frozenset({"add_batch", "loc", "reset", "reset_state"})
-"""These mark the classes in which a step may collect results: the metrics of Hugging Face's evaluate, the tables of
-pandas, and the metrics of most other libraries."""
+_MEMBERS_OF_ACCUMULATORS = frozenset({"add_batch", "reset", "reset_state"})
+"""These mark the classes in which a step may collect results: the metrics of Hugging Face's evaluate, and those of
+most other libraries."""
 
 
 def outlet_in(reach: Reach) -> str:

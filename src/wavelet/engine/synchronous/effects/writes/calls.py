@@ -17,12 +17,18 @@ from torch import nn
 from wavelet.engine.synchronous.effects.noticing import is_noticed
 from wavelet.engine.synchronous.effects.outlets import is_outlet
 from wavelet.engine.synchronous.effects.writes.frame import Frame
-from wavelet.engine.synchronous.effects.writes.natives import KNOWN_BY_CLASS, Natives, behind_reference
+from wavelet.engine.synchronous.effects.writes.natives import (
+    KNOWN_BY_CLASS,
+    Natives,
+    behind_reference,
+    may_write_by_name,
+)
 from wavelet.engine.synchronous.effects.writes.objects import Objects, as_method
 from wavelet.engine.synchronous.effects.writes.operations import Operations
 from wavelet.engine.synchronous.effects.writes.restored import Restored
 from wavelet.engine.synchronous.effects.writes.scope import FunctionScope
 from wavelet.engine.synchronous.effects.writes.sources import definitions_of
+from wavelet.engine.synchronous.effects.writes.tables import has_method, is_table
 from wavelet.engine.synchronous.effects.writes.values import (
     OTHER,
     CallArguments,
@@ -247,7 +253,9 @@ class Calls:
 
     def _is_function(self, value: Value) -> bool:
         """Whether an argument may be called. Layers are read anyway, and a class is mostly passed to ``isinstance``."""
-        if isinstance(value, Method):  # any attribute of an unseen object is taken for a method too
+        if isinstance(value, Method):  # any attribute of a table or of an unseen object is taken for a method too
+            if isinstance(value.receiver, Existing) and is_table(value.receiver):
+                return has_method(value.receiver, value.name) or may_write_by_name(value.name)
             return isinstance(value.receiver, (Existing, Made))
         kind = value.kind if isinstance(value, Existing) else object
         if isinstance(value, NestedFunction) or kind in (FunctionType, MethodType, BuiltinMethodType, partial):

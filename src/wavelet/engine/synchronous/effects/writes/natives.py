@@ -26,6 +26,7 @@ from wavelet.engine.synchronous.effects.writes.objects import (
     matching_names,
 )
 from wavelet.engine.synchronous.effects.writes.scope import imported
+from wavelet.engine.synchronous.effects.writes.tables import is_table, only_reads
 from wavelet.engine.synchronous.effects.writes.values import (
     OTHER,
     SLICE,
@@ -113,6 +114,10 @@ class Natives:
             self._write(arguments.at(0), WriteKind.ACCUMULATES)
         if not isinstance(receiver, Existing):
             return holding(()) if name == "numpy" else self._method_of_container(receiver, name, arguments)
+        if is_table(receiver):
+            if not only_reads(name, arguments):
+                self._write((receiver,), WriteKind.ACCUMULATES)
+            return (receiver,)
         if issubclass(receiver.kind, (Tensor, numpy.ndarray)):
             return self._method_of_array(receiver, name)
         if receiver.kind is numpy.ufunc:

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 
 from wavelet._utils._torch.modules import buffer_table, child_table, parameter_table
 from wavelet.engine.synchronous.effects.writes.restored import Restored
+from wavelet.engine.synchronous.effects.writes.tables import is_table
 from wavelet.engine.synchronous.effects.writes.values import (
     OTHER,
     SCALARS,
@@ -100,12 +101,12 @@ class Objects:
         """Return the function that assigning to a property would run, if its code is read."""
         member = _member_of(_classes_of(owner), name)
         setter: Any = member.fset if type(member) is property else None
-        return setter if self._reader.can_read(setter) else None
+        return setter if self._reader.can_read(setter) and not is_table(owner) else None
 
     def special_method(self, owner: Value, name: str) -> FunctionType | None:
         """Return a method that Python looks up on the class, such as ``__getitem__``, if its code is read."""
         member = _member_of(_classes_of(owner), name)
-        if not self._reader.can_read(member):
+        if not self._reader.can_read(member) or is_table(owner):
             return None
         is_known_by_kind = isinstance(owner, Existing) and issubclass(owner.kind, (nn.Module, *ARRAYS))
         is_torchs = member.__globals__.get("__name__", "").partition(".")[0] in ("torch", "numpy")
@@ -124,7 +125,7 @@ class Objects:
 
     def native_items(self, container: Value, index: Values = OTHER) -> Values:
         """Return ``container[index]`` without the methods of a subclass."""
-        if isinstance(container, Unseen):
+        if isinstance(container, Unseen) or is_table(container):
             return (container,)
         if isinstance(container, Made):
             keys = keys_in(index)
@@ -149,7 +150,7 @@ class Objects:
         return union([*map(self.native_items, containers), self.keys(containers)])
 
     def _attribute(self, owner: Value, name: str) -> Values:
-        if isinstance(owner, Unseen):
+        if isinstance(owner, Unseen) or is_table(owner):
             return owner, Method(owner, name)
         if isinstance(owner, Made) and name in ("__dict__", "__class__"):
             return (owner,) if name == "__dict__" else existing(name, owner.kind)

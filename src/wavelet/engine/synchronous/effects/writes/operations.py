@@ -7,6 +7,7 @@ from collections.abc import Callable, Hashable
 
 from wavelet.engine.synchronous.effects.writes.natives import Natives
 from wavelet.engine.synchronous.effects.writes.objects import ARRAYS, BUILTIN_CONTAINERS, Objects, Reader
+from wavelet.engine.synchronous.effects.writes.tables import is_table
 from wavelet.engine.synchronous.effects.writes.values import (
     OTHER,
     CallArguments,
@@ -112,4 +113,5 @@ def _is_container(value: Value) -> bool:
 
 def _changes_in_place(value: Value) -> bool:
     mutable = (*CONTAINERS, *FLAT_ARRAYS, *ARRAYS)
-    return isinstance(value, Made) or (isinstance(value, Existing) and issubclass(value.kind, mutable))
+    is_mutable = isinstance(value, Existing) and issubclass(value.kind, mutable)
+    return is_mutable or isinstance(value, Made) or is_table(value)

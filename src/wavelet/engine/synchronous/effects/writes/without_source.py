@@ -9,6 +9,7 @@ from wavelet.engine.synchronous.effects.writes.natives import may_write_by_name
 from wavelet.engine.synchronous.effects.writes.objects import ARRAYS, Reader
 from wavelet.engine.synchronous.effects.writes.scope import FunctionScope
 from wavelet.engine.synchronous.effects.writes.sources import nested_in
+from wavelet.engine.synchronous.effects.writes.tables import is_table
 from wavelet.engine.synchronous.effects.writes.values import OTHER, CallArguments, Existing, Method, Values, union
 from wavelet.engine.synchronous.effects.writes.writer import WriteKind
 from wavelet.waves.checks.reach import CONTAINERS, FLAT_ARRAYS
@@ -38,6 +39,8 @@ def read_without_source(scope: FunctionScope, arguments: CallArguments, reader: 
             if issubclass(value.kind, (*CONTAINERS, *FLAT_ARRAYS, *ARRAYS)):
                 writer.contents(value, WriteKind.ACCUMULATES)
     for value in owned:
+        if is_table(value):  # pandas has too many methods that may write
+            writer.contents(value, WriteKind.ACCUMULATES)
         for name in sorted(names.assigned.among(objects.attribute_names_of(value))):
             writer.attribute(value, name, WriteKind.ACCUMULATES)
     reader.call(tuple(filter(_is_users_function, found)), CallArguments(rest=OTHER))

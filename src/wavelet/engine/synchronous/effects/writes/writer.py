@@ -15,6 +15,7 @@ import numpy
 from torch import Tensor
 
 from wavelet.engine.synchronous.effects.writes.restored import Restored
+from wavelet.engine.synchronous.effects.writes.tables import is_table
 from wavelet.engine.synchronous.effects.writes.values import Existing, Unseen, Value
 
 
@@ -112,6 +113,8 @@ class Writer:
         return self.site.author is not Author.USER
 
     def _judge(self, target: Value, suffix: str, change: WriteKind) -> None:
+        if is_table(target):  # ``table.loc[len(table)] = row`` looks like a plain assignment
+            change = WriteKind.ACCUMULATES
         if isinstance(target, Existing) and self._counts(change, is_of_library=target.is_of_library):
             self._refuse_change(f"{target.name}{suffix}")
         # A library has many attributes that stay None, with code for the case that they do not.
