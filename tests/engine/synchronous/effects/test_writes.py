@@ -208,3 +208,27 @@ def test_a_write_in_the_backward(place):
         for number in range(NUM_BATCHES):
             engine.backward(texts(number))
     assert read() == {0: [1] * NUM_BATCHES}
+
+
+def test_a_step_that_assigns_modules_by_computed_names_keeps_the_gain():
+    """The trainers of sentence-transformers put their model into each loss in this way."""
+
+    class Loss(nn.Module):
+        def __init__(self, model):
+            super().__init__()
+            self.model = model
+
+        def forward(self, batch):
+            return classify(self.model, batch)
+
+    def with_model(loss, model):
+        for name, child in loss.named_children():
+            setattr(loss, name, model if name == "model" else with_model(child, model))
+        return loss
+
+    model = Text()
+    loss = Loss(model)
+    with wavelet.Wavelet(
+        model, None, once_for_each_batch(lambda model, batch: with_model(loss, model)(batch))
+    ) as engine:
+        assert engine.backward(texts()).schedule.computed < 1

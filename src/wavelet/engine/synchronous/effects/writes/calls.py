@@ -200,7 +200,9 @@ class Calls:
         if not isinstance(callee, Existing):
             return self._call_functions_among(arguments)
         if issubclass(callee.kind, nn.Module):
-            return self.call(self.objects.attribute((callee,), "forward"), arguments)
+            # After a ``setattr`` with a computed name, a module's ``forward`` may be any module, even the same one.
+            call_forward = partial(self.call, self.objects.attribute((callee,), "forward"))
+            return self.read_at(self._writer.site, callee, arguments, call_forward)
         if callee.kind is partial:
             return self._call_partial(callee, arguments)
         if callee.kind in (MethodDescriptorType, WrapperDescriptorType):  # as in ``list.append(rows, row)``
