@@ -261,3 +261,62 @@ def test_a_step_that_limits_its_own_time_runs_once_and_gets_its_error():
     finally:
         signal.signal(signal.SIGVTALRM, previous)
     assert len(timeouts) == NUM_BATCHES
+
+
+def send_overdue_signal():
+    """The first signal waits, and the second finds it overdue."""
+    for _ in range(2):
+        signal.raise_signal(NUMBER)
+
+
+class InterruptedAutocast(torch.autocast):
+    def __exit__(self, *error):
+        send_overdue_signal()
+        return super().__exit__(*error)
+
+
+def leave_autocast():
+    with InterruptedAutocast("cpu", torch.bfloat16):
+        pass
+
+
+def switch_gradients():
+    was_enabled = torch.is_grad_enabled()
+    torch.set_grad_enabled(not was_enabled)
+    send_overdue_signal()
+    torch.set_grad_enabled(was_enabled)
+
+
+@pytest.mark.parametrize("run", [train, evaluate])
+@pytest.mark.parametrize("change_mode", [leave_autocast, switch_gradients])
+def test_a_stopped_call_leaves_the_modes_of_torch_as_they_were(run, change_mode, monkeypatch):
+    def act(call):
+        modes.append((torch.is_autocast_enabled("cpu"), torch.is_grad_enabled()))
+        if call == interrupted:
+            change_mode()
+
+    wanted, _, num_calls = undisturbed(run)
+    monkeypatch.setattr(signals, "PATIENCE", 0.0)
+    monkeypatch.setattr(signals, "_REMINDER", None)  # which would come at a moment that depends on the load
+    signal.signal(NUMBER, lambda *_: None)
+    modes, interrupted = Log(), num_calls - 1
+    assert_close(run(Script(act))[0], wanted)
+    assert modes[-1] == modes[interrupted]
+    assert (torch.is_autocast_enabled("cpu"), torch.is_grad_enabled()) == (False, True)
+
+
+def test_a_watchdog_ends_a_step_that_hangs_in_a_context_manager(monkeypatch):
+    @contextmanager
+    def waiting():
+        signal.raise_signal(NUMBER)
+        threading.Event().wait()
+        yield
+
+    def hang(_):
+        with waiting():
+            pass
+
+    monkeypatch.setattr(signals, "PATIENCE", 0.0)
+    signal.signal(NUMBER, lambda *_: sys.exit("the step hangs"))
+    with pytest.raises(SystemExit, match="the step hangs"):
+        train(Script(hang))

@@ -5,7 +5,8 @@ and the model that it saves might be an audit's. So it waits:
 
 1. A handler runs when its batch has ended, or when the step is called for the only or last time, as in the plain loop.
 2. A step may hang, and a watchdog's handler must end it. So once a handler is overdue, the step's call is stopped and
-   undone, the handler runs, and the batch begins again.
+   undone, the handler runs, and the batch begins again. A context manager that is being entered or left is stopped
+   only if it hangs, since an autocast would otherwise stay on.
 3. Python's own handler for Ctrl-C only raises, and does not wait.
 4. The script sees its own handlers in ``signal.getsignal`` and ``signal.signal``. One that the step installs waits too.
 5. A step that sends itself a signal does so in each of its calls, but the handler runs once.
@@ -20,10 +21,13 @@ import _thread
 import signal
 import threading
 import time
+import traceback
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from types import CodeType, FrameType
 from typing import Any
+
+import torch
 
 from wavelet._utils.interrupts import SIGNAL_CORE, Handler, WaitingHandlers, is_main_thread, python_handlers
 from wavelet.engine.synchronous.effects.noticing import is_code_of_loss, is_in_repeatable_call
@@ -34,6 +38,7 @@ _SECONDS_BETWEEN_REMINDERS = 0.05
 """A reminder may find Wavelet's own code running, which it must not stop. A step that hangs loses nothing by more."""
 _REMINDER: int | None = getattr(signal, "SIGURG", None)
 """The signal that wakes a step which hangs. By default it is ignored, so one that comes too late does no harm."""
+_METHODS_OF_CONTEXTS = frozenset({"__enter__", "__exit__", "enter_context"})
 
 
 class HandlersOverdue(BaseException):
@@ -74,9 +79,12 @@ class SignalGuard:
             yield
         elif may_be_undone:
             batch.begin_call()
+            was_grad_enabled = torch.is_grad_enabled()
             try:
                 yield
             finally:
+                if batch.is_stopped:  # ``set_grad_enabled`` takes effect before its context is entered
+                    torch.set_grad_enabled(was_grad_enabled)
                 batch.leave_if_stopped()
         else:
             batch.begin_call()
@@ -93,6 +101,7 @@ class _BatchHandlers(WaitingHandlers):
 
     Attributes:
         patience: The seconds after which a handler is overdue.
+        is_stopped: Whether the running call of the step has been stopped for an overdue handler.
     """
 
     def __init__(self, patience: float) -> None:
@@ -105,7 +114,8 @@ class _BatchHandlers(WaitingHandlers):
         self._num_calls = 0
         self._first_calls: dict[tuple[int, CodeType, int], int] = {}  # by a signal and the line that it has hit
         self._reminders: _Reminders | None = None
-        self._is_stopped = False
+        self._last_place: tuple[FrameType, int] | None = None  # the frame and the instruction at the last reminder
+        self.is_stopped = False
 
     @contextmanager
     def installed(self) -> Iterator[None]:
@@ -129,7 +139,7 @@ class _BatchHandlers(WaitingHandlers):
 
     def leave_if_stopped(self) -> None:
         """Raise `HandlersOverdue` if the running call has been stopped."""
-        if self._is_stopped:
+        if self.is_stopped:
             raise HandlersOverdue(self._run_overdue)
 
     def run(self) -> None:
@@ -137,7 +147,7 @@ class _BatchHandlers(WaitingHandlers):
         super().run()
 
     def _run_overdue(self) -> None:
-        self._is_stopped = False
+        self.is_stopped = False
         self.run()
         self.patience *= 2  # the step was only slow, and a periodic signal must not stop it for ever
 
@@ -178,13 +188,21 @@ class _BatchHandlers(WaitingHandlers):
         first_call = self._first_calls.setdefault((number, frame.f_code, frame.f_lineno), self._num_calls)
         return first_call != self._num_calls
 
-    def _stop_if_overdue(self, _number: int, frame: FrameType | None) -> None:
+    def _stop_if_overdue(self, number: int, frame: FrameType | None) -> None:
         is_overdue = self._reminders is not None and self._reminders.is_overdue
-        if is_overdue and is_code_of_loss(frame):
-            self._is_stopped = True
+        if frame is None or not (is_overdue and is_code_of_loss(frame)):
+            return
+        hangs = False
+        if number == _REMINDER:  # another signal may come at the same moment as a reminder
+            place = frame, frame.f_lasti
+            hangs = place == self._last_place
+            self._last_place = place
+        if hangs or not _is_switching_context(frame):
+            self.is_stopped = True
             self.leave_if_stopped()
 
     def _end_reminders(self) -> None:
+        self._last_place = None
         reminders, self._reminders = self._reminders, None
         if reminders is not None:
             reminders.end()
@@ -192,6 +210,10 @@ class _BatchHandlers(WaitingHandlers):
 
 def _must_wait(handler: object) -> bool:
     return callable(handler) and handler is not signal.default_int_handler
+
+
+def _is_switching_context(frame: FrameType) -> bool:
+    return any(caller.f_code.co_name in _METHODS_OF_CONTEXTS for caller, _ in traceback.walk_stack(frame))
 
 
 class _Reminders:
