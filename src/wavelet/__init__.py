@@ -1,4 +1,9 @@
-"""Train a PyTorch model faster and in less memory, with the gradient of your plain loop."""
+"""Train a PyTorch model faster and in less memory, with the gradient of your plain loop.
+
+`Wavelet` is the public engine. Each package imports only from those that follow it in this order: `tools`,
+`integrations`, `planning`, `jobs`, `checkpoints`, `engine`, `optimizations`, `safety`, `waves`, `batch`, `model`,
+`decisions`, `exchange`, `devices` and `_utils`. Read `engine/wavelet.py` first.
+"""
 
 from __future__ import annotations
 

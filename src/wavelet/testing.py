@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from wavelet.waves.batch import cost
+from wavelet.batch import cost
 
 __all__ = ["as_large_model"]
 

@@ -11,7 +11,7 @@ import torch
 
 import wavelet
 from tests.compat.decisions import as_recorded
-from wavelet.engine.synchronous.budget.fitting import Fitting
+from wavelet.engine.runner.budget.fitting import Fitting
 from wavelet.testing import as_large_model
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "benchmarks"))

@@ -7,8 +7,8 @@ import pytest
 import torch
 
 from wavelet._utils.formats.engine_state import upgrade_engine_state
-from wavelet.waves.ledger import NEEDS_SKIPPED
-from wavelet.waves.microbatches.leaks import READS_PADDING
+from wavelet.optimizations.ledger import NEEDS_SKIPPED
+from wavelet.optimizations.microbatches.leaks import READS_PADDING
 
 from . import decisions, fast_paths
 
@@ -46,7 +46,7 @@ def test_a_run_continues_from_the_verdicts_and_audits_of_a_release(version, name
 @pytest.mark.parametrize("version", fast_paths.RELEASES)
 def test_a_run_continues_on_the_fast_path_of_a_release(recordings, version, name, monkeypatch):
     if version == "0.6.0":  # it tries idle kernels again only after 64 batches, and an earlier try adds an audit
-        monkeypatch.setattr("wavelet.waves.skipping.verdict.next_look", lambda tried_at: tried_at + 64)
+        monkeypatch.setattr("wavelet.optimizations.skipping.verdict.next_look", lambda tried_at: tried_at + 64)
     state, expected_history, expected_weights = torch.load(recordings / version / "fast-paths" / f"{name}.pt")
     history, weights = fast_paths.resume(name, state)
     assert history == expected_history

@@ -62,7 +62,7 @@ def test_documented_paths_of_moved_packages_are_the_same_modules_and_do_not_warn
         from wavelet.replicas import face
         assert old is new and Schedule is wavelet.Schedule and face.__name__.endswith("asynchronous.user_state")
         assert (Link.__module__, Chooser.__module__) == (
-            "wavelet.planning.simulation.cluster", "wavelet.engine.synchronous.choosing.chooser"
+            "wavelet.planning.simulation.cluster", "wavelet.engine.runner.choosing.chooser"
         )
     """
     subprocess.run([sys.executable, "-W", "error::DeprecationWarning:__main__", "-c", code], check=True)

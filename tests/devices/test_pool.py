@@ -312,7 +312,7 @@ def test_what_glibc_has_kept_is_returned_when_the_pool_takes_over(run):
     returned = check(run("""
         import torch
         from wavelet.devices import allocator
-        from wavelet.waves.memory.available import resident_bytes
+        from wavelet.devices.available_memory import resident_bytes
         allocator.find_or_build()
         blocks = [torch.ones(100_000, dtype=torch.uint8) for _ in range(2000)]
         del blocks[::2]

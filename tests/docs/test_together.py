@@ -12,8 +12,8 @@ from torch import nn
 
 import wavelet
 from tests.exchange.ranks import run_all
+from tests.optimizations.kernels.convolutional.networks import Network, images
 from tests.support.texts import assert_close, schedule_as_large
-from tests.waves.kernels.convolutional.networks import Network, images
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*does not have many workers", "ignore:.*pin_memory")
 PAGE = Path(__file__).parents[2] / "docs" / "together.md"

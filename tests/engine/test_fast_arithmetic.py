@@ -13,10 +13,10 @@ import wavelet
 from tests.support.logs import Log
 from tests.support.processors import WITH_AMX, WITH_BF16_VECTORS, WITHOUT_BF16, imitate, lowered_precision
 from tests.support.texts import Text, assert_close, gradients, next_token, path_of, texts
-from wavelet.waves.batch import cost
-from wavelet.waves.batch.arithmetic import Arithmetic
-from wavelet.waves.batch.cost import Cost
-from wavelet.waves.checks.sandbox import DroppedActivations, Sandbox
+from wavelet.batch import cost
+from wavelet.batch.arithmetic import Arithmetic
+from wavelet.batch.cost import Cost
+from wavelet.safety.checks.sandbox import DroppedActivations, Sandbox
 
 in_bfloat16 = partial(torch.autocast, "cpu", torch.bfloat16)
 FORWARD = Cost(per_element=1000.0, operators=100, weights=10**6, largest=1, saved=10, product_share=0.9)

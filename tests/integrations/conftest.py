@@ -3,7 +3,7 @@ from unittest import mock
 
 import pytest
 
-from wavelet.waves.batch import cost
+from wavelet.batch import cost
 
 from .compare import reset_accelerate
 

@@ -12,8 +12,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from tests.exchange.ranks import assert_all_resume
 from tests.support import models
+from wavelet.batch import cost
 from wavelet.integrations.accelerate import Waves
-from wavelet.waves.batch import cost
 
 from .compare import PREDICTED, assert_close_weights, reset_accelerate, weights_of
 

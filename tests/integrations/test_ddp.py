@@ -28,8 +28,8 @@ from wavelet.exchange import AllReduce
 from wavelet.integrations.accelerate import Waves
 from wavelet.integrations.lightning import WaveletDDPStrategy
 from wavelet.integrations.transformers import WaveletTrainer
+from wavelet.safety.state.module_changes import CALLS_DDP
 from wavelet.testing import as_large_model
-from wavelet.waves.checks.module_changes import CALLS_DDP
 
 from .compare import ARGUMENTS, PREDICTED, reset_accelerate
 

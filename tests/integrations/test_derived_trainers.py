@@ -20,8 +20,8 @@ from peft import LoraConfig
 from sentence_transformers.sentence_transformer import losses
 
 from tests.exchange.ranks import command
+from wavelet.batch import cost
 from wavelet.integrations.transformers import patch_trainers
-from wavelet.waves.batch import cost
 
 from .compare import ARGUMENTS, PREDICTED, assert_trains_alike
 

@@ -17,12 +17,12 @@ from torchmetrics.classification import MulticlassAccuracy
 
 import wavelet
 from tests.exchange.ranks import command
+from tests.optimizations.skipping.test_features import real_positions, series
 from tests.support import models
 from tests.support.texts import assert_close
-from tests.waves.skipping.test_features import real_positions, series
+from wavelet.batch import cost
 from wavelet.integrations import pytorch_lightning as other_name
 from wavelet.integrations.lightning import WaveletDDPStrategy, WaveletStrategy
-from wavelet.waves.batch import cost
 
 from .compare import PREDICTED, assert_close_weights, assert_same_logs, weights_of
 

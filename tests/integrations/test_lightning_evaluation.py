@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader
 from torchmetrics import AUROC, Accuracy, F1Score, MetricCollection
 
 import wavelet
-from tests.engine.synchronous.evaluation.test_evaluator import convolutional, images
+from tests.engine.evaluation.test_evaluator import convolutional, images
 from tests.exchange.ranks import command
 from tests.support.texts import WORDS, Text, pooled, texts
 from wavelet.integrations.evaluation import ToolEvaluations

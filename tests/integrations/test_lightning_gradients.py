@@ -11,8 +11,8 @@ import wavelet
 from tests.exchange.ranks import command
 from tests.support.logs import Log
 from tests.support.texts import path_of
+from wavelet.batch import cost
 from wavelet.integrations.lightning import WaveletStrategy
-from wavelet.waves.batch import cost
 
 from . import test_user_state as on_texts
 from .compare import PREDICTED

@@ -21,8 +21,8 @@ from transformers import (
 import wavelet
 from tests.exchange.ranks import command
 from tests.support import models
+from wavelet.batch import cost
 from wavelet.integrations.transformers import WaveletTrainer
-from wavelet.waves.batch import cost
 
 from .compare import ARGUMENTS, PREDICTED, assert_trains_alike, weights_of
 

@@ -6,18 +6,21 @@ from typing import NamedTuple
 from .mutant import PACKAGE, ROOT, source_of
 
 DEFAULT_PATH = (
-    "waves/batch/*.py",
-    "waves/checks/*.py",
-    "waves/kernels/*.py",
-    "waves/microbatches/*.py",
+    "batch/*.py",
+    "safety/checks/*.py",
+    "safety/state/*.py",
+    "optimizations/kernels/*.py",
+    "optimizations/microbatches/*.py",
     "waves/overlap/*.py",
-    "waves/skipping/*.py",
-    "waves/graph.py",
-    "waves/ledger.py",
-    "waves/outputs.py",
-    "waves/operator_observer.py",
+    "optimizations/skipping/*.py",
+    "model/graph.py",
+    "optimizations/ledger.py",
+    "model/outputs.py",
     "waves/weight_gradients.py",
+    "engine/runner/**/*.py",
     "engine/synchronous/**/*.py",
+    "engine/evaluation/*.py",
+    "engine/optimizers/optimizer_step.py",
 )
 _BASE_ERRORS = {"Refused"}
 """The exceptions that make the runner repeat a batch in another way."""

@@ -80,4 +80,4 @@ def test_what_counts_as_a_refusal_site(code, count):
     ],
 )
 def test_a_mutant_that_is_broken_code_is_not_run(snippet, replacement, defect):
-    assert defect in defect_of(Mutant("example", "waves/graph.py", snippet, replacement, ""))
+    assert defect in defect_of(Mutant("example", "model/graph.py", snippet, replacement, ""))

@@ -18,16 +18,16 @@ from tests.support.texts import Text, assert_plain, next_token, texts
 from wavelet._utils._torch import processor, profiler, self_tests
 from wavelet._utils.native import compilers, recipe
 from wavelet._utils.text.terminal import quoted, tolerate_any_character
+from wavelet.batch import cost
 from wavelet.checkpoints import folder, index
 from wavelet.devices import library_cache
 from wavelet.devices.attention.problem import Ranges
 from wavelet.devices.convolutional import algorithms
 from wavelet.devices.convolutional.sliding_windows import SquareWindow
 from wavelet.jobs.data.names import Columns
+from wavelet.optimizations.kernels import attention
+from wavelet.optimizations.kernels.layout.strides import with_usual_strides
 from wavelet.tools.cli import app, diagnoses
-from wavelet.waves.batch import cost
-from wavelet.waves.kernels import attention
-from wavelet.waves.kernels.layout.strides import with_usual_strides
 
 
 def test_padding_is_skipped_without_the_store_that_windows_lacks(monkeypatch, fresh_self_tests, large_models):

@@ -11,8 +11,8 @@ from torch import nn
 from torch.nn import functional as F
 
 import wavelet
-from tests.waves.kernels.convolutional.networks import WITH_KERNELS
-from wavelet.waves.batch import cost
+from tests.optimizations.kernels.convolutional.networks import WITH_KERNELS
+from wavelet.batch import cost
 
 NUM_SEEDS = 100
 SMALL_WORK = 1e5

@@ -4,9 +4,9 @@ import pytest
 import torch
 from torch import nn
 
-from tests.waves.kernels.convolutional.networks import WITH_KERNELS
-from wavelet.waves.checks.probe import TOLERANCE
-from wavelet.waves.checks.projection import Comparison
+from tests.optimizations.kernels.convolutional.networks import WITH_KERNELS
+from wavelet.safety.checks.probe import TOLERANCE
+from wavelet.safety.checks.projection import Comparison
 
 from .seeds import BODIES, schedules
 

@@ -16,26 +16,23 @@ import wavelet
 from tests.support.texts import Text, next_token, texts
 
 SOURCE = Path(__file__).parents[2] / "src"
-_CORE = {"_utils", "devices", "exchange", "waves", "engine"}
-ALLOWED = {
-    "_utils": set(),
-    "devices": {"_utils"},
-    "exchange": {"_utils", "devices"},
-    "waves": {"_utils", "devices", "exchange"},
-    "engine": _CORE - {"engine"},
-    "integrations": _CORE,
-    "planning": _CORE,
-    "jobs": _CORE,
-    "checkpoints": {"_utils", "exchange", "engine"},
-    "tools": {*_CORE, "planning", "jobs", "checkpoints"},
+LAYERS = {
+    "": "_utils devices exchange decisions model batch waves safety optimizations engine "
+    "checkpoints jobs planning integrations tools",
+    "safety": "state checks",
+    "optimizations": "shadows kernels microbatches skipping",
+    "engine": "optimizers common runner synchronous evaluation asynchronous",
+    "tools": "report bench cli",
 }
-"""The packages, and those that each imports."""
-INSIDE = {
-    "waves": ["schedules", "memory", "batch", "checks", "kernels", "microbatches", "skipping"],
-    "engine": ["optimizers", "common", "synchronous", "asynchronous"],
-    "tools": ["report", "bench", "cli"],
-}
-"""Subpackages, each of which may import only those before it."""
+"""The subpackages of each package from the bottom up. Each may import only those before it."""
+APART = [
+    {"checkpoints", "jobs", "planning", "integrations"},
+    {"integrations", "tools"},
+    {"waves.schedules", "waves.memory", "waves.overlap"},
+    {"optimizations.microbatches", "optimizations.skipping"},
+    {"engine.synchronous", "engine.evaluation", "engine.asynchronous"},
+]
+"""Packages that do not import each other at all."""
 ACROSS_PACKAGES = {
     "architectures",
     "benchmarks",
@@ -106,24 +103,28 @@ def relations(trees, depth):
                 yield tuple(map(".".join, pair))
 
 
-def test_packages_import_only_what_is_allowed(trees):
-    assert {name.split(".")[1] for name in trees if name.count(".") > 1} == ALLOWED.keys()
-    assert set(relations(trees, 1)) == {(name, other) for name, others in ALLOWED.items() for other in others}
-    assert len(ALLOWED) <= 10
-    assert sum(map(len, ALLOWED.values())) <= 40
+@pytest.mark.parametrize("package", LAYERS)
+def test_no_import_points_upwards(trees, package):
+    prefix = f"{package}." if package else ""
+    places = {prefix + name: place for place, name in enumerate(LAYERS[package].split())}
+    folders = {prefix + path.parent.name for path in (SOURCE / "wavelet" / package).glob("*/__init__.py")}
+    assert folders == places.keys()
+    pairs = [pair for pair in relations(trees, 2 if package else 1) if {*pair} <= folders]
+    assert pairs
+    assert not {(name, other) for name, other in pairs if places[other] > places[name]}
 
 
-def test_subpackages_import_only_those_before_them(trees):
-    places = {f"{package}.{name}": place for package, names in INSIDE.items() for place, name in enumerate(names)}
-    inner = [pair for pair in relations(trees, 2) if {*pair} <= places.keys() and len({x[:5] for x in pair}) == 1]
-    assert inner
-    assert not {(name, other) for name, other in inner if places[other] > places[name]}
+@pytest.mark.parametrize("packages", APART, ids=min)
+def test_independent_packages_do_not_import_each_other(trees, packages):
+    assert all(f"wavelet.{name}.__init__" in trees for name in packages)
+    assert not {pair for depth in (1, 2) for pair in relations(trees, depth) if {*pair} <= packages}
 
 
-def test_splitting_and_skipping_share_the_batch_and_do_not_import_each_other(trees):
-    pairs = set(relations(trees, 2))
-    assert {("waves.microbatches", "waves.batch"), ("waves.skipping", "waves.batch")} <= pairs
-    assert not {("waves.microbatches", "waves.skipping"), ("waves.skipping", "waves.microbatches")} & pairs
+def test_each_package_names_the_file_to_read_first():
+    for path in (SOURCE / "wavelet").rglob("__init__.py"):
+        named = re.search(r"Read `(\S+)` first", ast.get_docstring(ast.parse(path.read_text("utf-8"))))
+        assert named, path
+        assert (path.parent / named[1]).exists(), path
 
 
 def test_each_folder_of_tests_follows_the_source_or_is_known():
@@ -135,18 +136,16 @@ def test_each_folder_of_tests_follows_the_source_or_is_known():
 
 
 def test_microbatches_inside_modules_do_not_import_the_budget(trees):
-    inside, budget = "engine.synchronous.inside", "engine.synchronous.budget"
+    inside, budget = "engine.runner.inside", "engine.runner.budget"
     pairs = set(relations(trees, 3))
     assert (budget, inside) in pairs
     assert (inside, budget) not in pairs
 
 
 DEFAULT_PATH = (
-    "wavelet.engine.synchronous.",
-    *(
-        f"wavelet.waves.{name}"
-        for name in ("batch", "checks", "kernels", "ledger", "microbatches", "outputs", "skipping")
-    ),
+    *(f"wavelet.{name}." for name in ("batch", "safety", "optimizations")),
+    *(f"wavelet.engine.{name}." for name in ("runner", "synchronous", "evaluation")),
+    "wavelet.model.outputs",
 )
 
 
@@ -172,7 +171,8 @@ def test_no_object_of_the_default_path_sets_an_attribute_of_another(trees):
         if name.startswith(DEFAULT_PATH) and isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
         if node.attr not in ("grad", "data", "cell_contents")  # the user's tensors and variables
     }
-    owned, just_made = {"self.counts", "self.products", "self.setbacks", "setbacks"}, {"arranged", "deferred", "lazy"}
+    owned = {"self.counts", "self.products", "self.setbacks", "setbacks", "_local"}
+    just_made = {"arranged", "deferred", "lazy", "shadow"}
     assert owners == {"self", "ctx", *owned, *just_made}  # autograd's functions keep their state in ctx
 
 
@@ -192,7 +192,7 @@ assert path_of(engine.schedule) == "split skipping"
 print(*sys.modules)
 """
 ON_DEMAND = (
-    *("engine.asynchronous", "engine.synchronous.budget", "engine.synchronous.inside", "waves.memory.plan"),
+    *("engine.asynchronous", "engine.runner.budget", "engine.runner.inside", "waves.memory.plan"),
     *("exchange.algorithms", "exchange.compression", "exchange.sync", "integrations", "jobs", "planning", "tools"),
 )
 
@@ -204,7 +204,7 @@ def test_the_default_path_loads_no_asynchronous_rule_budget_or_strategy():
     assert not {f"wavelet.{name}" for name in ON_DEMAND}.intersection(process.stdout.split())
 
 
-def test_a_batch_on_one_rank_crosses_four_packages(large_models):
+def test_a_batch_on_one_rank_crosses_only_the_engine_and_its_own_layers(large_models):
     crossed, model = set(), Text()
 
     def note(frame, event, _):
@@ -220,7 +220,7 @@ def test_a_batch_on_one_rank_crosses_four_packages(large_models):
             sys.setprofile(None)
     assert engine.schedule.name == "tick-tock"
     assert engine.schedule.computed < 1
-    assert crossed == {"engine", "waves", "devices", "_utils"}
+    assert crossed == {"engine", "optimizations", "safety", "waves", "batch", "model", "decisions", "devices", "_utils"}
 
 
 def test_no_two_classes_share_a_name(trees):

@@ -4,9 +4,9 @@ import copy
 from unittest import mock
 
 import wavelet
-from wavelet.engine.synchronous.attempts.shares import GradientRequest
-from wavelet.engine.synchronous.audit import runs, spilling
-from wavelet.engine.synchronous.audit.outcome import BatchOutcome, differences, kept
+from wavelet.engine.runner.attempts.shares import GradientRequest
+from wavelet.engine.runner.audit import runs, spilling
+from wavelet.engine.runner.audit.outcome import BatchOutcome, differences, kept
 
 
 def reference_error(model, loss, batch):

@@ -5,9 +5,9 @@ from typing import Annotated
 
 from torch.nn.utils import parametrize
 
-from wavelet.engine.synchronous.features.interface import AttemptFeature
-from wavelet.waves.refusal import Feature
-from wavelet.waves.stored import Key, StoredRecord
+from wavelet.decisions.refusal import Feature
+from wavelet.decisions.stored import Key, StoredRecord
+from wavelet.engine.runner.features.interface import AttemptFeature
 
 
 @dataclass

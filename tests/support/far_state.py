@@ -28,8 +28,8 @@ from unittest import mock
 import numpy
 import torch
 
-from wavelet.waves.checks.loss_state import MAX_BYTES
-from wavelet.waves.checks.reach import MAX_ITEMS, MAX_OBJECTS
+from wavelet.safety.state.loss_state import MAX_BYTES
+from wavelet.safety.state.reach import MAX_ITEMS, MAX_OBJECTS
 
 LONG = MAX_BYTES // 8 + 1
 MANY = MAX_OBJECTS + 1

@@ -14,7 +14,7 @@ import torch
 from torch import nn
 
 from wavelet.engine.asynchronous import optimizer as optimizers
-from wavelet.engine.synchronous.update import optimizer_step
+from wavelet.engine.optimizers import optimizer_step
 
 from .models import loss as cross_entropy_of
 

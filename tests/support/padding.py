@@ -1,7 +1,7 @@
 """The padding of a batch, as a forward sees it."""
 
-from wavelet.waves.batch.layouts import Padding
-from wavelet.waves.batch.padding import find_sides
+from wavelet.batch.layouts import Padding
+from wavelet.batch.padding import find_sides
 
 
 def padding_of(batch):

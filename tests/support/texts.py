@@ -78,7 +78,7 @@ def joined(batches):
 
 def schedule_as_large():
     """For the process of a rank, which the fixture in conftest.py does not reach."""
-    from wavelet.waves.batch import cost  # not at the top, since tests/compat imports this file under old releases
+    from wavelet.batch import cost  # not at the top, since tests/compat imports this file under old releases
 
     cost.MIN_WORK, cost.MAX_MICROBATCHES = 0, 4
 

@@ -22,8 +22,8 @@ import torch
 
 import wavelet
 from wavelet.integrations.schedule_log import ScheduleLog
+from wavelet.safety.state import rehearsal
 from wavelet.testing import as_large_model
-from wavelet.waves.checks import rehearsal
 
 if sys.version_info >= (3, 11):
     import tomllib

@@ -8,7 +8,7 @@ from torch.utils.checkpoint import checkpoint
 
 import wavelet
 from tests.support.texts import Text, assert_plain, classify, texts
-from wavelet.waves.graph import Graph
+from wavelet.model.graph import Graph
 from wavelet.waves.weight_gradients import find_weight_gradients
 
 pytestmark = pytest.mark.usefixtures("large_models")

@@ -153,7 +153,7 @@ def test_refused_options(options, message):
 @needs_second_wave
 @pytest.mark.parametrize(("reentrant", "is_split"), [(None, True), (False, False), (True, False)])
 def test_without_padding_a_batch_is_split_only_if_it_gets_a_second_wave(monkeypatch, reentrant, is_split):
-    monkeypatch.setattr("wavelet.waves.batch.cost.Cost.overhead", lambda *_, **__: 20.0)
+    monkeypatch.setattr("wavelet.batch.cost.Cost.overhead", lambda *_, **__: 20.0)
     model = Text(reentrant=reentrant)
     with wavelet.Wavelet(model, None, next_token) as engine:
         assert_plain(engine, model, next_token, texts(padding="none"), path="split" if is_split else "whole")

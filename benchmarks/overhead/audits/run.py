@@ -23,11 +23,11 @@ from typing import Any
 import torch
 
 import wavelet
+from wavelet.batch.cost import elements_of
 from wavelet.devices.allocator import give_back
 from wavelet.jobs import FineTuning, load, suite
 from wavelet.tools.bench.scripts import print_markdown
 from wavelet.tools.report.machine import peak_resident_bytes
-from wavelet.waves.batch.cost import elements_of
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 

@@ -11,7 +11,7 @@ from unittest.mock import patch
 import torch
 import torch.distributed as dist
 
-from wavelet.engine.synchronous.attempts.attempt import Attempt
+from wavelet.engine.runner.attempts.attempt import Attempt
 from wavelet.exchange.transport.channel import Flight
 from wavelet.exchange.transport.transfer import Transfer
 from wavelet.tools.bench.two_ranks.systems import RankSystem

@@ -21,7 +21,7 @@ import transformers
 from torch import Tensor, nn
 
 import wavelet
-from wavelet.engine.synchronous.audit import baseline
+from wavelet.engine.runner.audit import baseline
 from wavelet.tools.bench.provenance import provenance
 
 sys.path.insert(0, str(Path(__file__).parents[3]))

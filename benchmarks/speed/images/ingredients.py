@@ -22,10 +22,10 @@ import torch
 import wavelet
 from wavelet.devices.allocator import install_pool
 from wavelet.devices.convolutional import algorithms
+from wavelet.optimizations.kernels.convolutional import operators
 from wavelet.tools.bench.scripts import print_markdown, spread
 from wavelet.tools.bench.turns import speedups, take_turns
 from wavelet.tools.report.meters import added_bytes, seconds_of
-from wavelet.waves.kernels.convolutional import operators
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 

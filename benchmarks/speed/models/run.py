@@ -29,9 +29,9 @@ import wavelet
 import wavelet.jobs
 from wavelet._utils.text.tables import Table, as_text, ratio
 from wavelet.devices.allocator import allocator_in_use
+from wavelet.model.loss import split_result
 from wavelet.tools.bench.provenance import provenance
 from wavelet.tools.report.progress import Bar
-from wavelet.waves.loss import split_result
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 

@@ -26,13 +26,13 @@ from typing import Any
 import torch
 
 import wavelet
+from wavelet.decisions.refusal import Code, Feature, Refusal
 from wavelet.devices import allocator, num_samples
 from wavelet.jobs import FineTuning, load, suite
 from wavelet.jobs.pretrained import classification_loss, load_model, load_tokenizer
 from wavelet.jobs.tokens import IGNORED
 from wavelet.tools.bench.scripts import print_markdown, spread
 from wavelet.tools.bench.turns import speedups, take_turns
-from wavelet.waves.refusal import Code, Feature, Refusal
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 

@@ -1,1 +1,5 @@
-"""Helpers for all packages: wrappers of private torch APIs, text formatting, and the versions of stored formats."""
+"""Helpers that any package may use, and that know nothing about training.
+
+They wrap private torch APIs, compile C++, format text for people, version the stored formats, and tell whose error an
+exception is. Read `blame.py` first.
+"""

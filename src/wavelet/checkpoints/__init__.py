@@ -1,4 +1,8 @@
-"""Saves and loads checkpoints for one or several ranks. They are written in the background and appear atomically."""
+"""Saves and loads checkpoints for one or several ranks. They are written in the background and appear atomically.
+
+The layout of a checkpoint folder belongs here. What an engine's own state contains belongs to `engine`.
+Read `checkpoints.py` first.
+"""
 
 from __future__ import annotations
 

@@ -17,6 +17,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from wavelet._utils.text.warnings import BudgetWarning, ScheduleWarning, TrainingWarning, warn
+from wavelet.batch.samples import Part, Samples
 from wavelet.devices import make_device, move
 from wavelet.devices.device import RandomState
 from wavelet.engine.asynchronous.optimizer import OptimizerCopy
@@ -25,7 +26,6 @@ from wavelet.engine.asynchronous.runtime import ReplicaRuntime
 from wavelet.engine.common.runtime import Runtime
 from wavelet.engine.common.tool import without_tool
 from wavelet.engine.optimizers import RULES
-from wavelet.waves.batch.samples import Part, Samples
 from wavelet.waves.memory import Request
 from wavelet.waves.memory.budget import Budget
 from wavelet.waves.memory.plan import WORTH_A_WAVE, make_plan

@@ -11,8 +11,8 @@ from torch import nn
 
 from wavelet.devices import move
 from wavelet.engine.common.options import Tuning
-from wavelet.engine.synchronous.evaluation.runtime import EvaluationRuntime
-from wavelet.waves.checks.user_code import UserCode
+from wavelet.engine.evaluation.runtime import EvaluationRuntime
+from wavelet.safety.state.user_code import UserCode
 from wavelet.waves.schedules import Schedule
 
 _Result = TypeVar("_Result")

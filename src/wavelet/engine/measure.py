@@ -17,7 +17,7 @@ from wavelet.engine.autotune import Make, copies, merged, profile_with, untouche
 from wavelet.engine.common.options import LossFunction
 from wavelet.engine.optimizers import Optimizers, together
 from wavelet.exchange import Alone
-from wavelet.waves.loss import split_result
+from wavelet.model.loss import split_result
 from wavelet.waves.memory.profile import Profile, Smaller
 from wavelet.waves.memory.request import block_names
 

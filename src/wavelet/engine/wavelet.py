@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from wavelet._utils.formats.engine_state import VERSION, upgrade_engine_state
+from wavelet.batch.rows import SplitFunction
 from wavelet.devices import check_streams
 from wavelet.engine.common import validation
 from wavelet.engine.common.options import LossFunction, Options, Tuning
@@ -21,13 +22,12 @@ from wavelet.engine.common.state import cloned, waves_of
 from wavelet.engine.common.step import Step
 from wavelet.engine.common.tool import tool_of
 from wavelet.engine.optimizers import Optimizers, together
-from wavelet.engine.synchronous.model import is_covered_by_ddp
+from wavelet.engine.runner.model import is_covered_by_ddp
 from wavelet.engine.synchronous.runtime import SynchronousRuntime
 from wavelet.exchange import Alone, Choice, check_exchange
 from wavelet.exchange.factory import asks_only_for_overlap, choice_with_overlap
 from wavelet.exchange.tensor_parallel import is_tensor_parallel
 from wavelet.exchange.transport.fsdp import is_sharded
-from wavelet.waves.batch.rows import SplitFunction
 from wavelet.waves.schedules import Schedule
 
 if TYPE_CHECKING:

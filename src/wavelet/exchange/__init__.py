@@ -1,4 +1,7 @@
-"""Synchronizes ranks by averaging gradients, by averaging weights periodically, or by sending asynchronous messages."""
+"""Synchronizes ranks by averaging gradients, by averaging weights periodically, or by sending asynchronous messages.
+
+A new synchronization method belongs in `algorithms`, and a new encoding in `compression`. Read `exchange.py` first.
+"""
 
 from __future__ import annotations
 

@@ -14,19 +14,19 @@ from torch.nn.parameter import is_lazy
 
 from wavelet._utils._torch.optimizers import as_step_of
 from wavelet._utils._torch.wrappers import JOIN, broadcast_buffers_if_due, only_ddp_can
+from wavelet.batch.cost import elements_of, is_tiny
 from wavelet.devices.allocator import MemoryReuse
 from wavelet.engine import Wavelet
 from wavelet.engine.common.options import LossFunction
-from wavelet.engine.synchronous.model import ddp_modules, is_covered_by_ddp
-from wavelet.engine.synchronous.update import optimizer_step
+from wavelet.engine.optimizers import optimizer_step
+from wavelet.engine.runner.model import ddp_modules, is_covered_by_ddp
 from wavelet.integrations.ddp import averages_as_ddp, keeping, stands_for_ddp, with_timeout
 from wavelet.integrations.extras import needing
 from wavelet.integrations.gradient import ToolGradient
 from wavelet.integrations.run import Run
 from wavelet.integrations.schedule_log import ScheduleLog
 from wavelet.integrations.tools import check_options, obstacle_of, replaced, rule_of, scale_of, stand_aside
-from wavelet.waves.batch.cost import elements_of, is_tiny
-from wavelet.waves.checks.user_code import UserCode
+from wavelet.safety.state.user_code import UserCode
 from wavelet.waves.schedules import Schedule
 
 with needing(__name__, "wavelet-train[accelerate]"):

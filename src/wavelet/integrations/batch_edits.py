@@ -13,7 +13,7 @@ from torch import Tensor
 from wavelet._utils._torch.interception import without_modes
 from wavelet._utils._torch.tensors import version_of
 from wavelet.devices import map_tensors
-from wavelet.engine.synchronous.effects.guard import EffectGuard
+from wavelet.engine.runner.effects.guard import EffectGuard
 
 _POSITION_IN_MODULE, _POSITION_IN_CALLBACK = 2, 4
 """The place of the batch among the parameters of a hook such as ``on_train_batch_end``, counting ``self``."""

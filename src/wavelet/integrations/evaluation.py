@@ -11,10 +11,10 @@ from torch import nn
 from wavelet._utils.attributes import replaced_attributes
 from wavelet._utils.blame import delegate
 from wavelet.engine.common.options import Tuning
-from wavelet.engine.synchronous.evaluation.runtime import EvaluationRuntime
+from wavelet.engine.evaluation.runtime import EvaluationRuntime
 from wavelet.integrations.recording import Recording
 from wavelet.integrations.summary import SUMMARY
-from wavelet.waves.checks.user_code import UserCode
+from wavelet.safety.state.user_code import UserCode
 from wavelet.waves.schedules import Schedule
 
 OPTION = "fast_evaluation"

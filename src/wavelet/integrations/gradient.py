@@ -13,17 +13,17 @@ from torch.optim import Optimizer
 from wavelet._utils._torch.collectives import has_other_ranks
 from wavelet._utils._torch.tensors import dispatch_modes
 from wavelet._utils.attributes import replaced_attributes
+from wavelet.decisions.refusal import Code, Refusal, Refused, Scope
 from wavelet.devices import map_tensors, tensors_in
 from wavelet.engine import Wavelet
 from wavelet.engine.common.runtime import Runtime
 from wavelet.engine.common.step import FinishedStep, Step
-from wavelet.engine.synchronous.effects.guard import guard_of, once_for_each_batch
+from wavelet.engine.runner.effects.guard import guard_of, once_for_each_batch
 from wavelet.exchange import AllReduce
 from wavelet.exchange.tensor_parallel import is_tensor_parallel
 from wavelet.integrations.recording import Recording
-from wavelet.waves.checks.sandbox import Sandbox
-from wavelet.waves.checks.user_code import UserCode, WrappedLoss
-from wavelet.waves.refusal import Code, Refusal, Refused, Scope
+from wavelet.safety.checks.sandbox import Sandbox
+from wavelet.safety.state.user_code import UserCode, WrappedLoss
 
 Compute = Callable[[Any, Recording], Any]
 """Returns a batch's loss, a mapping with it, or None to skip the batch. What it logs goes into the recording."""

@@ -23,9 +23,9 @@ from wavelet.integrations.batch_edits import is_batch_read_by, noticing_edits
 from wavelet.integrations.gradient import ToolGradient, is_measuring
 from wavelet.integrations.recording import Recording, StaleState
 from wavelet.integrations.tools import replaced
-from wavelet.waves.checks.reach import Reach
-from wavelet.waves.checks.user_code import UserCode, WrappedLoss
-from wavelet.waves.module_tree import ModuleTree
+from wavelet.model.module_tree import ModuleTree
+from wavelet.safety.state.reach import Reach
+from wavelet.safety.state.user_code import UserCode, WrappedLoss
 
 _LOGGING = ("log", "log_dict")
 _KNOWN_PACKAGES = ("wavelet", "lightning", "pytorch_lightning", "lightning_fabric")

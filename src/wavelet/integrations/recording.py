@@ -15,9 +15,9 @@ from typing import Any, NamedTuple, NoReturn
 from torch import Tensor, nn
 
 from wavelet._utils._torch.tensors import version_of
+from wavelet.decisions.refusal import Code, Refusal, Refused
 from wavelet.devices import map_tensors
-from wavelet.waves.outputs import SHAPES, is_cache
-from wavelet.waves.refusal import Code, Refusal, Refused
+from wavelet.model.outputs import SHAPES, is_cache
 
 _USES_METRIC = Refusal(Code.OUTPUT, "the step uses the value of a metric")
 

@@ -13,13 +13,13 @@ from typing import Any
 from torch import nn
 
 from wavelet._utils.attributes import replaced_attributes
-from wavelet.engine.synchronous.evaluation.runtime import GENERATES
+from wavelet.batch.layouts import Padding
+from wavelet.batch.padding import find_sides, padding_ids_of
+from wavelet.engine.evaluation.runtime import GENERATES
 from wavelet.integrations import trl
 from wavelet.integrations.evaluation import EvaluationStep, ToolEvaluations
 from wavelet.integrations.tools import obstacle_of
 from wavelet.integrations.trainer_steps import is_defined_in, user_code
-from wavelet.waves.batch.layouts import Padding
-from wavelet.waves.batch.padding import find_sides, padding_ids_of
 
 
 def prediction_step(

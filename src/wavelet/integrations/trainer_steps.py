@@ -25,7 +25,7 @@ from wavelet.integrations.gradient import Compute, ToolGradient
 from wavelet.integrations.recording import Recording
 from wavelet.integrations.summary import SUMMARY
 from wavelet.integrations.tools import has_gradients, replaced, scale_of
-from wavelet.waves.checks.user_code import UserCode
+from wavelet.safety.state.user_code import UserCode
 from wavelet.waves.schedules import Schedule
 
 _LOGGING = ("log", "track_loss_components", "store_metrics")

@@ -1,4 +1,8 @@
-"""Provides the built-in training jobs, and loads jobs from the user's own files."""
+"""Provides the built-in training jobs, and loads jobs from the user's own files.
+
+A job is a model with its optimizer, loss and data, as the commands train it. Fine-tuning on a data file belongs here.
+Read `job.py` first.
+"""
 
 from typing import TYPE_CHECKING
 

@@ -9,9 +9,9 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch.utils.data import Sampler
 
+from wavelet.batch.samples import shared_out
 from wavelet.exchange.choice import check_whole
 from wavelet.jobs.batches import num_ranks, own_rank
-from wavelet.waves.batch.samples import shared_out
 
 
 class BalancedBatches(Sampler[list[int]]):

@@ -13,13 +13,13 @@ from torch import Tensor, nn
 
 from wavelet._utils.text.tables import significant
 from wavelet.engine.common.options import Tuning
-from wavelet.engine.synchronous.evaluation.runtime import EvaluationRuntime
+from wavelet.engine.evaluation.runtime import EvaluationRuntime
 from wavelet.jobs.confusions import ConfusionMatrix
 from wavelet.jobs.constant_guess import ConstantGuess
 from wavelet.jobs.job import Job, evaluate
 from wavelet.jobs.pretrained import PretrainedJob, evaluate_tokens
 from wavelet.jobs.target_scale import TargetScale
-from wavelet.waves.checks.user_code import UserCode
+from wavelet.safety.state.user_code import UserCode
 
 _Function = Callable[[nn.Module, Any], Any]
 

@@ -1,4 +1,7 @@
-"""Plans how to shard a model over several ranks, and simulates training on a cluster in `simulation`."""
+"""Plans how to shard a model over several ranks, and simulates training on a cluster in `simulation`.
+
+Nothing here trains: it computes what a configuration would cost. Read `sharding.py` first.
+"""
 
 from wavelet.planning.partial_sync import partial_sync
 from wavelet.planning.sharding import (

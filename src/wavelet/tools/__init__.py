@@ -1,1 +1,4 @@
-"""The command line, the benchmarks and the reports. The library never imports them."""
+"""The command line, the benchmarks and the reports. The library never imports them.
+
+`cli` parses and prints, `bench` measures, and `report` draws. Read `cli/app.py` first.
+"""

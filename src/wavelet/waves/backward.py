@@ -14,7 +14,7 @@ from torch.autograd.graph import GradientEdge
 from torch.utils.hooks import RemovableHandle
 
 from wavelet._utils.blame import delegate
-from wavelet.waves.graph import Graph
+from wavelet.model.graph import Graph
 from wavelet.waves.turns import Stopped, Turns
 from wavelet.waves.weight_gradients import Lookup, WeightGradient, find_weight_gradients
 

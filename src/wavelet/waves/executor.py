@@ -14,12 +14,12 @@ import torch
 from torch import Tensor
 
 from wavelet._utils._torch.profiler import profiler_range
+from wavelet.decisions.refusal import Refusal
 from wavelet.devices import flushes_denormals
 from wavelet.devices.cpu import threads_to_restore
+from wavelet.model.graph import Graph, interleave
 from wavelet.waves.backward import Accumulation, Backward
-from wavelet.waves.graph import Graph, interleave
 from wavelet.waves.progress_events import Watcher
-from wavelet.waves.refusal import Refusal
 from wavelet.waves.schedules import Action, Schedule
 from wavelet.waves.turns import NoProgressError, Stopped, Turns
 

@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from wavelet._utils._torch.autograd import has_gradient_hooks, has_hooks, saved
 from wavelet.devices.products.function import add_sum_over_tokens, sum_over_tokens
 from wavelet.devices.zeros import zero_gradient_for
-from wavelet.waves.graph import Graph
+from wavelet.model.graph import Graph
 
 _CONTINUES = "wavelet: continues a product"
 _MIN_SIZE_IF_ALONE = 2**16

@@ -19,11 +19,11 @@ from tests.support import models, oracle
 from tests.support.logs import Log
 from tests.support.texts import WORDS, Text, assert_close, classify, logits, next_token, schedule_as_large, texts
 from wavelet._utils._torch.distributed import default_store
+from wavelet.batch import cost
+from wavelet.decisions.refusal import Refused
 from wavelet.engine.asynchronous import setup
-from wavelet.engine.synchronous.attempts.attempt import Attempt
+from wavelet.engine.runner.attempts.attempt import Attempt
 from wavelet.exchange.compression.gradients import Coarse
-from wavelet.waves.batch import cost
-from wavelet.waves.refusal import Refused
 
 pytestmark = pytest.mark.usefixtures("large_models")
 RULES = "neighbour", "predicted", "delayed"

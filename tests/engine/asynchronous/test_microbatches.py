@@ -10,8 +10,8 @@ from tests.exchange.ranks import run
 from tests.support import models
 from tests.support.logs import Log
 from tests.support.texts import Text, assert_close, classify, next_token, pooled, schedule_as_large, texts
+from wavelet.batch import cost
 from wavelet.exchange.compression.gradients import Coarse
-from wavelet.waves.batch import cost
 
 RULES = ("predicted", "neighbour", "delayed")
 NO_FAST_PATH = dict.fromkeys(("skip", "fast_dropout", "channels_last", "fast_attention", "fast_products"), False)

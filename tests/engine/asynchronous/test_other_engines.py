@@ -9,7 +9,7 @@ from tests.support import oracle
 from tests.support.logs import Log
 from tests.support.texts import Text, classify, path_of, pooled, texts
 from wavelet._utils._torch.tensors import storage_id
-from wavelet.waves.checks.loss_state import LossState
+from wavelet.safety.state.loss_state import LossState
 
 from .test_fast_path import assert_same_updates, classify_images, convolutional, images, make, sgd
 

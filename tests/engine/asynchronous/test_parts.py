@@ -15,8 +15,8 @@ import wavelet
 from tests.exchange.ranks import run
 from tests.support.models import assert_same, batches, loss, trained_weights
 from tests.support.oracle import taken_by
-from wavelet.waves.batch.samples import Samples
-from wavelet.waves.microbatches.merging import joined
+from wavelet.batch.samples import Samples
+from wavelet.optimizations.microbatches.merging import joined
 
 from .user_changes import small
 
@@ -176,7 +176,7 @@ class Names(list):
 def test_some_samples_of_lists_of_any_kind():
     x, _ = batches(1, size=64)[0]
     names = Names(map(str, range(64)), "en")
-    some = wavelet.waves.batch.samples.Samples().some(
+    some = wavelet.batch.samples.Samples().some(
         {"x": x, "names": names, "pairs": tuple(zip(names, names, strict=True))}, 32
     )
     assert some.samples == len(some.batch["x"]) == len(some.batch["names"]) == len(some.batch["pairs"]) == 30

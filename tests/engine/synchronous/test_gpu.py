@@ -14,11 +14,11 @@ from torch.nn import functional as F
 
 import wavelet
 from tests.emulated_cuda.worker import on_cuda
+from tests.optimizations.microbatches import test_random_losses
 from tests.support.on_gpu import CUDA, assert_few_waits, batch_of, counted, loss, model_of, pair, plain_backward
 from tests.support.texts import Text, assert_close, assert_plain, classify, gradients, texts
-from tests.waves.microbatches import test_random_losses
 from wavelet.devices import move
-from wavelet.engine.synchronous.audit import real_run, spilling
+from wavelet.engine.runner.audit import real_run, spilling
 from wavelet.integrations.transformers import WaveletTrainer
 from wavelet.testing import as_large_model
 from wavelet.waves.memory.costs import SMALL_BYTES

@@ -149,7 +149,7 @@ def test_an_unknown_device_runs_serially():
     model = Text()
     with wavelet.Wavelet(model, None, next_token) as engine, pytest.MonkeyPatch.context() as patch:
         patch.setattr(engine.runtime._model, "device", torch.device("xpu"))
-        patch.setattr("wavelet.engine.synchronous.loss.move", lambda batch, device: batch)
+        patch.setattr("wavelet.engine.runner.loss.move", lambda batch, device: batch)
         assert_plain(engine, model, next_token, texts(), path="whole")
     assert (engine.schedule.name, engine.schedule.microbatches) == ("serial", 1)
 

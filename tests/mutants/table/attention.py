@@ -3,8 +3,8 @@
 from ..mutant import Mutant
 
 ALONE = "tests/devices/test_attention.py"
-IN_ENGINE = "tests/waves/kernels/test_attention.py"
-KERNEL = "waves/kernels/attention.py"
+IN_ENGINE = "tests/optimizations/kernels/test_attention.py"
+KERNEL = "optimizations/kernels/attention.py"
 RANGES = "devices/attention/problem.py"
 FUNCTION = "devices/attention/function.py"
 RANDOM_CASES = f"{ALONE}::test_the_error_is_at_most_twice_that_of_torch[native]"
@@ -115,7 +115,7 @@ MUTANTS = [
     ),
     Mutant(
         "attention-extremes-of-real-queries",
-        "waves/checks/stand_ins.py",
+        "safety/checks/stand_ins.py",
         "torch.where(signs != 0, values[first_real].clone(), values, out=values)",
         "pass",
         f"{IN_ENGINE}::test_the_extremes_at_skipped_queries_are_those_of_the_real_ones",

@@ -2,15 +2,15 @@
 
 from ..mutant import Mutant
 
-OPERATORS = "waves/kernels/convolutional/operators.py"
-ORIGINS = "waves/kernels/convolutional/origins.py"
+OPERATORS = "optimizations/kernels/convolutional/operators.py"
+ORIGINS = "optimizations/kernels/convolutional/origins.py"
 ALGORITHMS = "devices/convolutional/algorithms.py"
-TESTS = "tests/waves/kernels/convolutional/test_operators.py"
+TESTS = "tests/optimizations/kernels/convolutional/test_operators.py"
 FUSED = f"{TESTS}::test_only_what_is_unchanged_becomes_one_node"
 NOTICED = f"{TESTS}::test_a_forward_that_would_notice_them_runs_in_torch"
 EARLY = f"{TESTS}::test_a_hook_or_a_write_before_a_fusion_only_prevents_that"
 KERNEL_TESTS = "tests/devices/test_convolutional.py"
-WRONG = "tests/waves/kernels/test_own_results.py::test_a_wrong_kernel_is_named_and_costs_only_its_feature"
+WRONG = "tests/optimizations/kernels/test_own_results.py::test_a_wrong_kernel_is_named_and_costs_only_its_feature"
 
 MUTANTS = [
     Mutant("images-changed-result", ORIGINS, "version_of(tensor), ", "", f"{FUSED}[a changed result]"),
@@ -72,24 +72,24 @@ MUTANTS = [
     ),
     Mutant(
         "images-wrong-result",
-        "waves/kernels/own_results.py",
+        "optimizations/kernels/own_results.py",
         "self._ledger.note_wrong_result(",
         "(",
         f"{WRONG}[winograd]",
     ),
     Mutant(
         "images-second-broadcast",
-        "engine/synchronous/attempts/attempt_verifier.py",
+        "engine/runner/attempts/attempt_verifier.py",
         'raise Refused(Code.COMMUNICATES, f"the loss calls DDP',
         '(Code.COMMUNICATES, f"the loss calls DDP',
-        "tests/waves/kernels/convolutional/test_ranks.py::test_a_second_call_gets_its_broadcast",
+        "tests/optimizations/kernels/convolutional/test_ranks.py::test_a_second_call_gets_its_broadcast",
     ),
     Mutant(
         "images-second-call",
-        "engine/synchronous/attempts/gradient.py",
+        "engine/runner/attempts/gradient.py",
         "self._verifier.require_nothing_to_broadcast()",
         "pass",
-        "tests/waves/kernels/convolutional/test_ranks.py::test_a_second_call_gets_its_broadcast",
+        "tests/optimizations/kernels/convolutional/test_ranks.py::test_a_second_call_gets_its_broadcast",
     ),
     Mutant(
         "images-both-modes",

@@ -2,24 +2,24 @@
 
 from ..mutant import Mutant
 
-MODEL = "engine/synchronous/model.py"
-CHOOSER = "engine/synchronous/choosing/chooser.py"
-FAST_PATHS = "engine/synchronous/choosing/fast_paths.py"
-GRADIENT = "engine/synchronous/attempts/gradient.py"
-ROLLBACK = "engine/synchronous/attempts/rollback.py"
-CORRECTION = "engine/synchronous/ranks/correction.py"
-RECOVERY = "engine/synchronous/attempts/recovery.py"
-SHARES = "engine/synchronous/attempts/shares.py"
-VERIFIER = "engine/synchronous/attempts/attempt_verifier.py"
+MODEL = "engine/runner/model.py"
+CHOOSER = "engine/runner/choosing/chooser.py"
+FAST_PATHS = "engine/runner/choosing/fast_paths.py"
+GRADIENT = "engine/runner/attempts/gradient.py"
+ROLLBACK = "engine/runner/attempts/rollback.py"
+CORRECTION = "engine/runner/ranks/correction.py"
+RECOVERY = "engine/runner/attempts/recovery.py"
+SHARES = "engine/runner/attempts/shares.py"
+VERIFIER = "engine/runner/attempts/attempt_verifier.py"
 
 
-ENGINE_GUARDS = "tests/engine/synchronous/choosing/test_guards.py"
-FAULTS_TESTS = "tests/engine/synchronous/attempts/test_own_faults.py"
-RECHECK_GUARDS = "tests/waves/microbatches/test_recheck_guards.py"
+ENGINE_GUARDS = "tests/engine/runner/choosing/test_guards.py"
+FAULTS_TESTS = "tests/engine/runner/attempts/test_own_faults.py"
+RECHECK_GUARDS = "tests/optimizations/microbatches/test_recheck_guards.py"
 SELF_TESTS = "tests/_utils/test_self_tests.py"
 SHARED_MODEL_TESTS = "tests/engine/synchronous/test_shared_model.py"
-SKIPPING_GUARDS = "tests/waves/skipping/test_guards.py"
-UNDOING_TESTS = "tests/engine/synchronous/attempts/test_undoing.py"
+SKIPPING_GUARDS = "tests/optimizations/skipping/test_guards.py"
+UNDOING_TESTS = "tests/engine/runner/attempts/test_undoing.py"
 
 MUTANTS = [
     Mutant(
@@ -117,7 +117,7 @@ MUTANTS = [
     ),
     Mutant(
         "reads-batch-norm",
-        "waves/skipping/reads.py",
+        "optimizations/skipping/reads.py",
         'if kwargs["training"] and descent',
         "if False and descent",
         f"{SKIPPING_GUARDS}::test_batch_norm_keeps_all_tokens_even_before_it_is_used",
@@ -131,7 +131,7 @@ MUTANTS = [
     ),
     Mutant(
         "gradient-changed-buffer",
-        "engine/synchronous/features/rewritten.py",
+        "engine/runner/features/rewritten.py",
         "changes.require_same_buffers(",
         "(",
         f"{SKIPPING_GUARDS}::test_a_change_between_two_checks_is_repeated_with_all_tokens[buffer's data]",
@@ -236,9 +236,9 @@ MUTANTS = [
     ),
     Mutant(
         "context-sides-of-copy",
-        "engine/synchronous/context.py",
+        "engine/runner/context.py",
         " and first.equal(second)",
         "",
-        "tests/engine/synchronous/test_context.py::test_other_samples_of_the_same_shape_have_their_own_padding",
+        "tests/engine/runner/test_context.py::test_other_samples_of_the_same_shape_have_their_own_padding",
     ),
 ]

@@ -2,25 +2,31 @@
 
 from ..mutant import Mutant
 
-SHADOWS, RULES, IGNORED = (f"waves/shadows/{name}.py" for name in ("mode", "rules", "ignored"))
-FAST_PATH = "waves/skipping/fast_path.py"
-CHOOSER = "engine/synchronous/evaluation/chooser.py"
-GUARD = "engine/synchronous/effects/guard.py"
-REWRITTEN = "engine/synchronous/features/rewritten.py"
+SHADOWS, RULES, IGNORED = (f"optimizations/shadows/{name}.py" for name in ("mode", "rules", "ignored"))
+FAST_PATH = "optimizations/skipping/fast_path.py"
+CHOOSER = "engine/evaluation/chooser.py"
+GUARD = "engine/runner/effects/guard.py"
+REWRITTEN = "engine/runner/features/rewritten.py"
 
-TESTS = "tests/engine/synchronous/evaluation/test_evaluator.py"
+TESTS = "tests/engine/evaluation/test_evaluator.py"
 LATE = f"{TESTS}::test_one_batch_that_reads_its_padding_without_a_new_line_of_code_is_computed_whole"
 BUFFERS = f"{TESTS}::test_buffers_get_the_plain_loops_bits"
-RULE_TESTS = "tests/waves/shadows/test_rules.py"
+RULE_TESTS = "tests/optimizations/shadows/test_rules.py"
 LOSES = f"{RULE_TESTS}::test_a_selection_reads_a_candidate_that_loses"
 ELSEWHERE = f"{RULE_TESTS}::test_no_label_excuses_made_up_values_at_other_positions"
-SWAPS = "tests/waves/test_awaited.py"
+SWAPS = "tests/optimizations/test_awaited.py"
 
 MUTANTS = [
     Mutant("evaluation-survivors", FAST_PATH, "self.ledger.verify_surviving_tensors()", "pass", f"{LATE}[a tensor]"),
     Mutant("evaluation-number", SHADOWS, "marks is None or reaches_python", "False", f"{LATE}[a number]"),
     Mutant("evaluation-equal", SHADOWS, " or reaches_python", "", f"{LOSES}[equal]"),
-    Mutant("evaluation-export", "waves/skipping/operators.py", "func in EXPORTS and", "False and", f"{LATE}[a list]"),
+    Mutant(
+        "evaluation-export",
+        "optimizations/skipping/operators.py",
+        "func in EXPORTS and",
+        "False and",
+        f"{LATE}[a list]",
+    ),
     Mutant(
         "evaluation-write",
         SHADOWS,
@@ -76,28 +82,28 @@ MUTANTS = [
     ),
     Mutant(
         "deferred-assigned-weight",
-        "waves/awaited.py",
+        "optimizations/awaited.py",
         "func == _ASSIGN_DATA",
         "False",
         f"{SWAPS}::test_in_evaluation[data]",
     ),
     Mutant(
         "deferred-uncounted-write",
-        "waves/awaited.py",
+        "optimizations/awaited.py",
         "owners is not None and",
         "False and",
         f"{SWAPS}::test_in_evaluation[copy to a plain tensor]",
     ),
     Mutant(
         "deferred-swapped-tensor",
-        "waves/skipping/postponed.py",
+        "optimizations/skipping/postponed.py",
         "memory_of(tensor) != memory",
         "False",
         f"{SWAPS}::test_in_evaluation[swap_tensors]",
     ),
     Mutant(
         "microbatches-swapped-data",
-        "waves/microbatches/forward_verification.py",
+        "engine/runner/attempts/forward_verification.py",
         "raise Refused(Code.CHANGES_STATE, text,",
         "Refused(Code.CHANGES_STATE, text,",
         f"{SWAPS}::test_in_training[data of a plain tensor]",
@@ -123,7 +129,7 @@ MUTANTS = [
         REWRITTEN,
         "verifying():\n                self._require_same_tensors(changes)",
         "verifying():\n                pass",
-        "tests/waves/test_operator_observer.py::test_a_momentum_update_that_begins_later_is_applied_once"
+        "tests/safety/checks/test_operator_observer.py::test_a_momentum_update_that_begins_later_is_applied_once"
         "[skipping-through_data]",
     ),
     Mutant(
@@ -135,7 +141,7 @@ MUTANTS = [
     ),
     Mutant(
         "evaluation-generation",
-        "engine/synchronous/evaluation/runtime.py",
+        "engine/evaluation/runtime.py",
         "raise Refused(*GENERATES)",
         "return None",
         f"{TESTS}::test_generation_runs_once_and_as_it_is_written",
@@ -149,7 +155,7 @@ MUTANTS = [
     ),
     Mutant(
         "evaluation-edits",
-        "engine/synchronous/evaluation/runtime.py",
+        "engine/evaluation/runtime.py",
         "self._edits.apply_to(batch)",
         "pass",
         f"{TESTS}::test_the_callers_batch_gets_the_functions_edits_once",

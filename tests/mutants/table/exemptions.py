@@ -7,20 +7,20 @@ BOUNDS_MEMORY = "It only bounds memory."
 REPORTS = "It only reports a decision that was made before it."
 AS_RELEASED = "It repeats the choice of an earlier release, so that a resumed run has the same bits."
 
-SKIPPER = "waves/skipping/skipper.py"
-CHECK = "waves/microbatches/check.py"
-SPLITTER = "waves/microbatches/splitter.py"
-CHOOSER = "engine/synchronous/choosing/chooser.py"
+SKIPPER = "optimizations/skipping/skipper.py"
+CHECK = "optimizations/microbatches/check.py"
+SPLITTER = "optimizations/microbatches/splitter.py"
+CHOOSER = "engine/runner/choosing/chooser.py"
 SHARDED = "engine/synchronous/ranks/sharded.py"
-RELEASED = "engine/synchronous/choosing/released.py"
-PLANNER = "engine/synchronous/budget/planner.py"
-INDEPENDENCE = "engine/synchronous/inside/independence.py"
-SIZES = "engine/synchronous/inside/sizes.py"
-EVALUATION = "engine/synchronous/evaluation/chooser.py"
+RELEASED = "engine/runner/choosing/released.py"
+PLANNER = "engine/runner/budget/planner.py"
+INDEPENDENCE = "engine/runner/inside/independence.py"
+SIZES = "engine/runner/inside/sizes.py"
+EVALUATION = "engine/evaluation/chooser.py"
 
 EXEMPTIONS = [
     Exemption(
-        "engine/synchronous/evaluation/runtime.py",
+        "engine/evaluation/runtime.py",
         "raise Refused(*_INFERENCE_TENSOR)",
         "It only rewords an error, after which the batch runs plainly anyway.",
     ),
@@ -33,22 +33,22 @@ EXEMPTIONS = [
     Exemption(SKIPPER, "raise Refused(Code.TOO_SMALL", SAVES_TIME),
     Exemption(SKIPPER, "raise Refused(*_why_too_little", SAVES_TIME),
     Exemption(
-        "waves/skipping/operators.py",
+        "optimizations/skipping/operators.py",
         "self.ledger.stop(Code.READS_PADDING, NEEDS_SKIPPED)",
         "It keeps the budget. Without it torch computes the operator, and the backward verifies the padding.",
     ),
     Exemption(
-        "waves/checks/sandbox.py",
+        "safety/checks/sandbox.py",
         "raise Refused(*self._refusal)\n\n",
         "The sandbox raises again as it ends. This keeps a collective from waiting for ranks that are not checking.",
     ),
     Exemption(
-        "waves/microbatches/matching.py",
+        "optimizations/microbatches/matching.py",
         "raise Refused(*RANDOM_DATA)",
         "The next statement refuses too. This one only names the cause.",
     ),
     Exemption(
-        "waves/microbatches/matching.py",
+        "optimizations/microbatches/matching.py",
         "if size < ZERO:",
         "The next statements refuse too. This one only makes the refusal temporary.",
     ),
@@ -57,7 +57,7 @@ EXEMPTIONS = [
     Exemption(SPLITTER, "keep_whole(objection)\n        return Split.whole(rows.batch, objection)", SAVES_TIME),
     Exemption(SKIPPER, "raise Refused(*refusal) from None", "It saves an audit, whose attempt would fail alike."),
     Exemption(
-        "engine/synchronous/audit/auditor.py", "BatchChoice.plain(", "It is what an audit compares, and never counts."
+        "engine/runner/audit/auditor.py", "BatchChoice.plain(", "It is what an audit compares, and never counts."
     ),
     Exemption(
         SPLITTER,
@@ -72,10 +72,12 @@ EXEMPTIONS = [
     Exemption(SPLITTER, "Split.whole(rows.batch, verdict.refusal or", REPORTS),
     Exemption(SPLITTER, "Split.whole(rows.batch, _UNDECIDED)", REPORTS),
     Exemption(
-        "waves/microbatches/retry.py", "raise fault", "It raises a fault for tests. Otherwise the batch runs plainly."
+        "optimizations/microbatches/retry.py",
+        "raise fault",
+        "It raises a fault for tests. Otherwise the batch runs plainly.",
     ),
-    Exemption("engine/synchronous/choosing/choice.py", "Split.whole(batch, refusal), schedules", REPORTS),
-    Exemption("engine/synchronous/choosing/choice.py", "Split.whole(batch, refusal), schedule,", REPORTS),
+    Exemption("engine/runner/choosing/choice.py", "Split.whole(batch, refusal), schedules", REPORTS),
+    Exemption("engine/runner/choosing/choice.py", "Split.whole(batch, refusal), schedule,", REPORTS),
     Exemption(CHOOSER, "BatchChoice.shortcut(context.batch, refusal)", SAVES_TIME),
     Exemption(CHOOSER, "Split.whole(batch, fast_path_refusal or _NOT_WANTED)", "It follows the options."),
     Exemption(
@@ -85,16 +87,16 @@ EXEMPTIONS = [
     ),
     Exemption(CHOOSER, "Split.whole(batch, rows)", REPORTS),
     Exemption(CHOOSER, "Split.whole(batch, _CASTS)", BOUNDS_MEMORY),
-    Exemption("engine/synchronous/audit/runs.py", "results.require_complete()", "Reading an output raises it too."),
+    Exemption("engine/runner/audit/runs.py", "results.require_complete()", "Reading an output raises it too."),
     Exemption(SHARDED, "BatchChoice.plain(self._context.batch, refusal)", REPORTS),
     Exemption(RELEASED, "if not context.is_last or", AS_RELEASED),
     Exemption(RELEASED, "if count < 2:", AS_RELEASED),
     Exemption(SHARDED, "Split.whole(self._context.batch, self._why_not_split)", REPORTS),
-    Exemption("engine/synchronous/budget/plain_loop.py", "Split.whole(context.batch, FITS)", BOUNDS_MEMORY),
+    Exemption("engine/runner/budget/plain_loop.py", "Split.whole(context.batch, FITS)", BOUNDS_MEMORY),
     Exemption(PLANNER, "raise Refused(*(FITS", REPORTS),
-    Exemption("engine/synchronous/audit/comparison.py", "model, self._baseline, choice)", BOUNDS_MEMORY),
-    Exemption("engine/synchronous/audit/comparison.py", "model, baseline, choice)", BOUNDS_MEMORY),
-    Exemption("engine/synchronous/budget/gating.py", "raise Refused(Code.NEW_PATH", BOUNDS_MEMORY),
+    Exemption("engine/runner/audit/comparison.py", "model, self._baseline, choice)", BOUNDS_MEMORY),
+    Exemption("engine/runner/audit/comparison.py", "model, baseline, choice)", BOUNDS_MEMORY),
+    Exemption("engine/runner/budget/gating.py", "raise Refused(Code.NEW_PATH", BOUNDS_MEMORY),
     Exemption(INDEPENDENCE, "raise Refused(Code.MORE_MEMORY", BOUNDS_MEMORY),
     Exemption(INDEPENDENCE, "raise Refused(*TWO_DO_NOT_FIT)", BOUNDS_MEMORY),
     Exemption(INDEPENDENCE, "raise Refused(*EARLIER_GRAPH)", REPORTS),

@@ -2,10 +2,10 @@
 
 from ..mutant import Mutant
 
-GUARD = "engine/synchronous/effects/guard.py"
-WRITES = "engine/synchronous/effects/writes"
-TESTS = "tests/engine/synchronous/effects/test_writes.py"
-TABLES = "tests/engine/synchronous/effects/test_tables.py"
+GUARD = "engine/runner/effects/guard.py"
+WRITES = "engine/runner/effects/writes"
+TESTS = "tests/engine/runner/effects/test_writes.py"
+TABLES = "tests/engine/runner/effects/test_tables.py"
 BEYOND = f"{TESTS}::test_state_beyond_a_limit_is_the_plain_loops"
 
 MUTANTS = [

@@ -2,17 +2,17 @@
 
 from ..mutant import Mutant
 
-INDEPENDENCE = "engine/synchronous/inside/independence.py"
-CALLS = "engine/synchronous/inside/calls.py"
-ASSEMBLY = "engine/synchronous/inside/assembly.py"
-PASSES = "engine/synchronous/inside/passes.py"
-MODULES = "engine/synchronous/inside/modules.py"
-CACHES = "engine/synchronous/caches.py"
-HISTORY = "engine/synchronous/inside/history.py"
-PROBE = "waves/checks/probe.py"
+INDEPENDENCE = "engine/runner/inside/independence.py"
+CALLS = "engine/runner/inside/calls.py"
+ASSEMBLY = "engine/runner/inside/assembly.py"
+PASSES = "engine/runner/inside/passes.py"
+MODULES = "engine/runner/inside/modules.py"
+CACHES = "engine/runner/caches.py"
+HISTORY = "engine/runner/inside/history.py"
+PROBE = "safety/checks/probe.py"
 
-INSIDE_GUARDS = "tests/engine/synchronous/inside/test_guards.py"
-INSIDE_TESTS = "tests/engine/synchronous/inside/test_same_gradient.py"
+INSIDE_GUARDS = "tests/engine/runner/inside/test_guards.py"
+INSIDE_TESTS = "tests/engine/runner/inside/test_same_gradient.py"
 
 MUTANTS = [
     Mutant(
@@ -59,7 +59,7 @@ MUTANTS = [
     ),
     Mutant(
         "independence-caught-side-effect",
-        "waves/checks/sandbox.py",
+        "safety/checks/sandbox.py",
         "raise Refused(*self._refusal) from None",
         "pass",
         f"{INSIDE_GUARDS}::test_a_module_is_refused[caught side effect]",

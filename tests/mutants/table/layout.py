@@ -2,17 +2,17 @@
 
 from ..mutant import Mutant
 
-KERNEL = "waves/kernels/channels_last.py"
-NODES = "waves/kernels/layout/nodes.py"
-TENSORS = "waves/kernels/layout/tensors.py"
-REGISTRY = "waves/kernels/registry.py"
-MODE = "waves/skipping/mode.py"
-TESTS = "tests/waves/kernels/layout/test_other_code.py"
+KERNEL = "optimizations/kernels/channels_last.py"
+NODES = "optimizations/kernels/layout/nodes.py"
+TENSORS = "optimizations/kernels/layout/tensors.py"
+REGISTRY = "optimizations/kernels/registry.py"
+MODE = "optimizations/skipping/mode.py"
+TESTS = "tests/optimizations/kernels/layout/test_other_code.py"
 USE = f"{TESTS}::test_a_use_gets_the_plain_loops_tensor"
 OFF = f"{TESTS}::test_where_a_copy_cannot_help_the_layout_is_off"
 ONCE = f"{TESTS}::test_a_backward_hook_runs_once_for_each_batch"
-SAFE = "tests/waves/kernels/layout/test_safe.py::test_a_safe_operator_is_the_plain_loops"
-BACKWARD = "tests/waves/kernels/test_channels_last.py::test_a_backward_gets_its_usual_layout"
+SAFE = "tests/optimizations/kernels/layout/test_safe.py::test_a_safe_operator_is_the_plain_loops"
+BACKWARD = "tests/optimizations/kernels/test_channels_last.py::test_a_backward_gets_its_usual_layout"
 
 MUTANTS = [
     Mutant("layout-other-operator", KERNEL, "self._private.restore(operands)", "pass", f"{USE}[a boolean mask]"),
@@ -32,7 +32,7 @@ MUTANTS = [
     ),
     Mutant(
         "layout-asked-for",
-        "waves/kernels/layout/safe.py",
+        "optimizations/kernels/layout/safe.py",
         ' or "memory_format" in kwargs',
         "",
         f"{USE}[a layout of the user's]",
@@ -81,21 +81,21 @@ MUTANTS = [
     ),
     Mutant(
         "layout-audited-hooks",
-        "engine/synchronous/audit/runs.py",
+        "engine/runner/audit/runs.py",
         "model.has_only_detachable_hooks()",
         "False",
         f"{ONCE}[alone]",
     ),
     Mutant(
         "layout-compared-hooks",
-        "engine/synchronous/audit/real_run.py",
+        "engine/runner/audit/real_run.py",
         "model.has_only_detachable_hooks()",
         "False",
         f"{ONCE}[alone]",
     ),
     Mutant(
         "layout-paired-hooks",
-        "engine/synchronous/model.py",
+        "engine/runner/model.py",
         "has_forward_hooks(module) or ",
         "",
         f"{ONCE}[beside a forward hook]",
@@ -111,7 +111,7 @@ MUTANTS = [
     Mutant("layout-parts", TENSORS, "in entry.parts:", "in ():", f"{USE}[a write to a part]"),
     Mutant(
         "layout-earlier-alias",
-        "waves/uncounted_writes.py",
+        "optimizations/uncounted_writes.py",
         "storage in self._accessed",
         "False",
         f"{OFF}[an earlier alias]",
@@ -141,7 +141,7 @@ MUTANTS = [
     Mutant("layout-recomputed-result", TENSORS, " or self._is_in_block", "", f"{OFF}[that in a checkpoint]"),
     Mutant(
         "layout-misread-reference",
-        "waves/checks/sandbox.py",
+        "safety/checks/sandbox.py",
         "if may_be_misread else",
         "if False else",
         f"{TESTS}::test_an_audit_of_one_image_passes_where_torchs_own_backward_is_wrong",

@@ -2,33 +2,33 @@
 
 from ..mutant import Mutant
 
-TESTS = "tests/waves/skipping/test_features.py"
+TESTS = "tests/optimizations/skipping/test_features.py"
 
 MUTANTS = [
     Mutant(
         "lengths-keep-silence",
-        "waves/batch/padding.py",
+        "batch/padding.py",
         "if self.length_field:\n            real |=",
         "if False:\n            real |=",
         f"{TESTS}::test_silence_at_the_end_of_a_sequence_is_no_padding",
     ),
     Mutant(
         "lengths-budget",
-        "engine/synchronous/choosing/fast_paths.py",
+        "engine/runner/choosing/fast_paths.py",
         "not self._is_bounded and not self._model.is_sharded",
         "not self._model.is_sharded",
         f"{TESTS}::test_features_are_not_skipped_under_a_budget",
     ),
     Mutant(
         "lengths-sharded",
-        "engine/synchronous/choosing/fast_paths.py",
+        "engine/runner/choosing/fast_paths.py",
         " and not self._model.is_sharded and",
         " and",
-        "tests/waves/skipping/test_skipping_ranks.py::test_sharded_ranks_skip_no_features",
+        "tests/optimizations/skipping/test_skipping_ranks.py::test_sharded_ranks_skip_no_features",
     ),
     Mutant(
         "lengths-repeatable",
-        "engine/synchronous/choosing/fast_paths.py",
+        "engine/runner/choosing/fast_paths.py",
         " and context.can_repeat",
         "",
         f"{TESTS}::test_features_are_skipped_only_in_a_batch_that_can_be_repeated",

@@ -2,29 +2,29 @@
 
 from ..mutant import Mutant
 
-LINEAGE = "waves/skipping/lineage.py"
-PLACEMENT = "waves/skipping/placement.py"
-OPERATORS = "waves/skipping/operators.py"
-TESTS = "tests/waves/skipping/test_lineage.py"
+LINEAGE = "optimizations/skipping/lineage.py"
+PLACEMENT = "optimizations/skipping/placement.py"
+OPERATORS = "optimizations/skipping/operators.py"
+TESTS = "tests/optimizations/skipping/test_lineage.py"
 MOVED = f"{TESTS}::test_tokens_that_were_moved_do_not_keep_the_padding_of_their_places"
 TWO_TEXTS = f"{TESTS}::test_where_two_texts_meet_only_the_padding_of_both_is_skipped"
 FIRST_MEETING = f"{TESTS}::test_a_real_token_that_first_meets_the_padding_of_another_text_is_audited"
 OTHER_IDS = f"{TESTS}::test_a_layer_that_first_skips_by_other_ids_is_audited"
 RANGE = f"{TESTS}::test_a_range_that_first_includes_padding_is_audited"
-LOSES = "tests/waves/skipping/test_placement.py::test_an_operator_that_may_move_tokens_loses_their_placement"
-EQUAL_WIDTHS = "tests/waves/skipping/test_equal_widths.py"
+LOSES = "tests/optimizations/skipping/test_placement.py::test_an_operator_that_may_move_tokens_loses_their_placement"
+EQUAL_WIDTHS = "tests/optimizations/skipping/test_equal_widths.py"
 
 MUTANTS = [
     Mutant(
         "padding-second-mask",
-        "waves/batch/padding.py",
+        "batch/padding.py",
         "fills |= _fills_of_masks(matrices, left)",
         "pass",
         f"{EQUAL_WIDTHS}::test_its_last_tokens_are_not_taken_for_padding[ids2+mask2-22]",
     ),
     Mutant(
         "padding-last-token",
-        "waves/batch/padding.py",
+        "batch/padding.py",
         "if fills[name] not in trusted:",
         "if False:",
         f"{EQUAL_WIDTHS}::test_nor_are_those_of_a_text_without_a_mask",
@@ -70,7 +70,7 @@ MUTANTS = [
     ),
     Mutant(
         "lineage-union-of-deferred",
-        "waves/skipping/token_wise.py",
+        "optimizations/skipping/token_wise.py",
         " and not self.lineage.has_tokens_at_padding(activation, layout)",
         "",
         f"{FIRST_MEETING}[rows]",
@@ -78,12 +78,12 @@ MUTANTS = [
     Mutant("lineage-union-of-heads", OPERATORS, "if is_mixed and", "if False and", f"{FIRST_MEETING}[heads]"),
     Mutant(
         "uses-compared",
-        "engine/synchronous/features/rewritten.py",
+        "engine/runner/features/rewritten.py",
         "used.update(*self.ledger.padding_uses.values())",
         "pass",
         OTHER_IDS,
     ),
-    Mutant("uses-numbered-calls", "waves/skipping/uses.py", "self._num_calls[key] += 1", "pass", OTHER_IDS),
+    Mutant("uses-numbered-calls", "optimizations/skipping/uses.py", "self._num_calls[key] += 1", "pass", OTHER_IDS),
     Mutant(
         "uses-range",
         OPERATORS,
@@ -94,9 +94,9 @@ MUTANTS = [
     Mutant("uses-parts", OPERATORS, "self._uses.note_parts(func, args, kwargs, layout)", "pass", f"{RANGE}[split]"),
     Mutant(
         "lineage-union-without-modes",
-        "waves/skipping/lineage.py",
+        "optimizations/skipping/lineage.py",
         "with without_dispatch_modes():  # selective checkpointing would miss",
         "if True:  #",
-        "tests/waves/skipping/test_equal_widths.py::test_joining_two_paddings_shows_selective_checkpointing_no_operator",
+        "tests/optimizations/skipping/test_equal_widths.py::test_joining_two_paddings_shows_selective_checkpointing_no_operator",
     ),
 ]

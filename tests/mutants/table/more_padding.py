@@ -2,29 +2,29 @@
 
 from ..mutant import Mutant
 
-SAMPLES = "waves/checks/more_padding.py"
-AUDIT = "engine/synchronous/audit/more_padding.py"
-TESTS = "tests/waves/checks/test_more_padding.py"
+SAMPLES = "safety/checks/more_padding.py"
+AUDIT = "engine/runner/audit/more_padding.py"
+TESTS = "tests/safety/checks/test_more_padding.py"
 IN_CHECK = f"{TESTS}::test_the_check_finds_that_trimming_changes_a_mean_over_the_width"
 
 MUTANTS = [
     Mutant(
         "padding-in-check",
-        "waves/microbatches/check.py",
+        "optimizations/microbatches/check.py",
         "raise Mismatch(Code.READS_PADDING, text)",
         "Mismatch(Code.READS_PADDING, text)",
         f"{IN_CHECK}[inner autocast-512]",
     ),
     Mutant(
         "padding-left-to-audit",
-        "engine/synchronous/audit/comparison.py",
+        "engine/runner/audit/comparison.py",
         "self.passes_with_more_padding(candidate) and ",
         "",
         f"{TESTS}::test_a_check_that_leaves_them_to_the_audit_misses_nothing[compared]",
     ),
     Mutant(
         "padding-in-routine-audit",
-        "engine/synchronous/audit/auditor.py",
+        "engine/runner/audit/auditor.py",
         "choice.awaits_whole_batch or not self._is_routine",
         "not self._is_routine",
         f"{TESTS}::test_not_even_a_routine_audit_completes_such_a_check_without_them",
@@ -59,14 +59,14 @@ MUTANTS = [
     ),
     Mutant(
         "padding-inside-modules",
-        "engine/synchronous/inside/independence.py",
+        "engine/runner/inside/independence.py",
         'raise Mismatch(Code.READS_PADDING, "its results change with the amount of padding") from None',
         "return",
         f"{TESTS}::test_a_budget_does_not_trim_a_mean_over_the_width[inside modules]",
     ),
     Mutant(
         "padding-inside-compared",
-        "engine/synchronous/inside/independence.py",
+        "engine/runner/inside/independence.py",
         "_require_same_results(probe, whole, trimmed, [trimmed.piece(pair)], placements)",
         "pass",
         f"{TESTS}::test_a_budget_does_not_trim_a_mean_over_the_width[inside modules]",

@@ -5,7 +5,7 @@ from ..mutant import Mutant
 HAZARDS = "waves/overlap/hazards.py"
 BATCHES = "engine/synchronous/overlap/batches.py"
 AUDIT = "engine/synchronous/overlap/audit.py"
-VERIFIER = "engine/synchronous/attempts/attempt_verifier.py"
+VERIFIER = "engine/runner/attempts/attempt_verifier.py"
 CUDA = "devices/cuda.py"
 
 TESTS = "tests/engine/synchronous/overlap"
@@ -46,7 +46,7 @@ MUTANTS = [
     ),
     Mutant(
         "overlap-caught",
-        "waves/operator_observer.py",
+        "safety/checks/operator_observer.py",
         "self._refusal = error.refusal",
         "error.refusal",
         f"{DISTURBS}[catches_the_refusal]",
@@ -138,7 +138,7 @@ MUTANTS = [
     ),
     Mutant(
         "overlap-inplace-option",
-        "waves/operator_observer.py",
+        "model/writes.py",
         'if func in WRITERS or kwargs.get("inplace"):',
         "if func in WRITERS:",
         f"{CARRIED}[inplace=True]",

@@ -2,15 +2,15 @@
 
 from ..mutant import Mutant
 
-VIEWS = "waves/skipping/views.py"
-ARRANGING = "waves/skipping/arranging.py"
-TREE = "waves/module_tree.py"
-CONTENTS = "waves/module_contents.py"
+VIEWS = "optimizations/skipping/views.py"
+ARRANGING = "optimizations/skipping/arranging.py"
+TREE = "model/module_tree.py"
+CONTENTS = "model/module_contents.py"
 
-PACKED = "tests/waves/skipping/test_packed_attention.py"
-MOVES = "tests/waves/skipping/test_views.py::test_a_view_that_may_move_tokens_is_not_translated"
-LISTS = "tests/waves/test_module_tree.py::test_the_lists_are_torchs_after_each_change"
-UNDOING = "tests/waves/test_module_tree.py::test_undoing_a_forward_keeps_what_the_user_has_changed_before_it"
+PACKED = "tests/optimizations/skipping/test_packed_attention.py"
+MOVES = "tests/optimizations/skipping/test_views.py::test_a_view_that_may_move_tokens_is_not_translated"
+LISTS = "tests/model/test_module_tree.py::test_the_lists_are_torchs_after_each_change"
+UNDOING = "tests/model/test_module_tree.py::test_undoing_a_forward_keeps_what_the_user_has_changed_before_it"
 
 MUTANTS = [
     Mutant("views-samples-regrouped", VIEWS, " or shape[0] != num_samples", "", MOVES),
@@ -36,24 +36,24 @@ MUTANTS = [
     ),
     Mutant(
         "packed-skipped-key",
-        "waves/kernels/attention.py",
+        "optimizations/kernels/attention.py",
         "ranges if ranges.are_within(real_keys) else None",
         "ranges",
         f"{PACKED}::test_padding_between_the_visible_keys_is_never_read",
     ),
     Mutant(
         "gelu-out-of-reach",
-        "waves/kernels/activations.py",
+        "optimizations/kernels/activations.py",
         "if not is_in_reach():",
         "if False:",
-        "tests/waves/kernels/test_activations.py::test_code_that_may_run_again_without_the_engine_keeps_the_formula",
+        "tests/optimizations/kernels/test_activations.py::test_code_that_may_run_again_without_the_engine_keeps_the_formula",
     ),
     Mutant(
         "reach-layers-with-state",
-        "waves/checks/reach.py",
+        "safety/state/reach.py",
         "if issubclass(kind, _HOLD_STATE) or self._is_users_class(kind):",
         "if False:",
-        "tests/waves/checks/test_loss_state.py::test_what_a_layer_in_a_list_holds_is_changed_once_for_each_batch[array]",
+        "tests/safety/state/test_loss_state.py::test_what_a_layer_in_a_list_holds_is_changed_once_for_each_batch[array]",
     ),
     Mutant("tree-replaced-member", TREE, " or not are_identical(members, self._members)", "", LISTS),
     Mutant("tree-renamed-member", TREE, ", *chain.from_iterable(filled)]", "]", LISTS),

@@ -2,15 +2,15 @@
 
 from ..mutant import Mutant
 
-ROWS = "waves/skipping/row_counts.py"
-OF_ROWS = "tests/waves/skipping/test_row_counts.py"
-OF_SETTINGS = "tests/engine/synchronous/audit/test_precision_settings.py"
+ROWS = "optimizations/skipping/row_counts.py"
+OF_ROWS = "tests/optimizations/skipping/test_row_counts.py"
+OF_SETTINGS = "tests/engine/runner/audit/test_precision_settings.py"
 OF_CHOICES = "tests/engine/test_fast_arithmetic.py"
 
 MUTANTS = [
     Mutant(
         "processor-tolerance-follows-settings",
-        "waves/checks/sandbox.py",
+        "safety/checks/sandbox.py",
         " or hidden_rounding(name, tensor)",
         "",
         f"{OF_SETTINGS}::test_a_setting_widens_the_tolerance_only_where_it_rounds[AMX-matmul-matmul]",
@@ -31,7 +31,7 @@ MUTANTS = [
     ),
     Mutant(
         "processor-measured-rounding-follows-settings",
-        "waves/checks/rounding.py",
+        "safety/checks/rounding.py",
         "hidden_rounding(name, result) or result.dtype",
         "result.dtype",
         f"{OF_SETTINGS}::test_an_asynchronous_rule_does_not_take_rounding_for_a_loss_that_mixes_samples",
@@ -45,21 +45,21 @@ MUTANTS = [
     ),
     Mutant(
         "processor-image-kernels-need-float32",
-        "waves/kernels/reasons.py",
+        "optimizations/kernels/reasons.py",
         "if is_rounded or dtype != torch.float32",
         "if dtype != torch.float32",
         f"{OF_CHOICES}::test_a_convolutional_network_in_16_bits_runs_plainly_and_gets_advice[inside the loss]",
     ),
     Mutant(
         "processor-resumed-run-decides-anew",
-        "engine/synchronous/runner.py",
+        "engine/runner/runner.py",
         "if _is_other_processor(findings):",
         "if False:",
         f"{OF_CHOICES}::test_a_run_that_resumes_on_another_processor_decides_anew",
     ),
     Mutant(
         "processor-resumed-budget-measures-again",
-        "engine/synchronous/budget/planner.py",
+        "engine/runner/budget/planner.py",
         " or is_other_processor",
         "",
         f"{OF_CHOICES}::test_a_budget_measures_again_on_another_processor",

@@ -2,9 +2,9 @@
 
 from ..mutant import Mutant
 
-KERNEL = "waves/kernels/products.py"
+KERNEL = "optimizations/kernels/products.py"
 FUNCTION = "devices/products/function.py"
-LEFT_TO_TORCH = "tests/waves/kernels/test_products.py::test_what_it_would_get_wrong_is_left_to_torch"
+LEFT_TO_TORCH = "tests/optimizations/kernels/test_products.py::test_what_it_would_get_wrong_is_left_to_torch"
 DERIVATIVES = (
     "tests/devices/test_products.py::test_the_first_and_second_derivatives_and_batches_of_gradients_are_torchs"
 )
@@ -15,28 +15,28 @@ MUTANTS = [
         KERNEL,
         "if ledger.is_bounded:",
         "if False:",
-        "tests/waves/kernels/test_products.py::test_under_a_budget_trained_layers_stay_with_torch",
+        "tests/optimizations/kernels/test_products.py::test_under_a_budget_trained_layers_stay_with_torch",
     ),
     Mutant(
         "products-widened-under-budget",
-        "engine/synchronous/loss.py",
+        "engine/runner/loss.py",
         "may_widen=options.memory_limit is None",
         "may_widen=True",
-        "tests/waves/kernels/test_widened_products.py::test_checks_and_audits_make_float32_copies_only_without_a_budget",
+        "tests/optimizations/kernels/test_widened_products.py::test_checks_and_audits_make_float32_copies_only_without_a_budget",
     ),
     Mutant(
         "products-widened-shares-only-equal-copies",
-        "waves/kernels/products.py",
+        "optimizations/kernels/products.py",
         " and torch.equal(earlier, rounded)",
         "",
-        "tests/waves/kernels/test_widened_products.py::test_a_layer_in_a_loop_keeps_one_copy_of_its_weight_until_that_changes",
+        "tests/optimizations/kernels/test_widened_products.py::test_a_layer_in_a_loop_keeps_one_copy_of_its_weight_until_that_changes",
     ),
     Mutant(
         "products-widened-saves-a-view",
-        "waves/kernels/products.py",
+        "optimizations/kernels/products.py",
         "weight.view_as(weight) if call.transposes else weight",
         "weight",
-        "tests/waves/kernels/test_widened_products.py::test_a_weight_in_16_bits_that_is_assigned_later_gives_torchs_gradient[linear]",
+        "tests/optimizations/kernels/test_widened_products.py::test_a_weight_in_16_bits_that_is_assigned_later_gives_torchs_gradient[linear]",
     ),
     Mutant(
         "products-no-gradient",

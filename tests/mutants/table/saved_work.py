@@ -2,104 +2,104 @@
 
 from ..mutant import Mutant
 
-REAL_RUN = "tests/engine/synchronous/audit/test_real_run.py"
+REAL_RUN = "tests/engine/runner/audit/test_real_run.py"
 USED_ROWS = "tests/engine/synchronous/update/test_used_rows.py"
 
 MUTANTS = [
     Mutant(
         "real-run-differs",
-        "engine/synchronous/audit/real_run.py",
+        "engine/runner/audit/real_run.py",
         "return None\n        difference = baseline.difference(attempt, found)",
         "found = reference.outcome\n        difference = baseline.difference(attempt, found)",
         f"{REAL_RUN}::test_a_real_attempt_that_differs_is_undone",
     ),
     Mutant(
         "real-run-watched",
-        "engine/synchronous/audit/auditor.py",
+        "engine/runner/audit/auditor.py",
         "and not self._auditor.is_watched",
         "",
         f"{REAL_RUN}::test_a_program_that_asks_whether_a_call_counts_gets_no_outliers_in_that_call",
     ),
     Mutant(
         "real-run-returns",
-        "engine/synchronous/audit/real_run.py",
+        "engine/runner/audit/real_run.py",
         "conduct.returns_features or ",
         "",
         f"{REAL_RUN}::test_logits_that_outlive_the_call_hold_no_outliers[returned]",
     ),
     Mutant(
         "real-run-keeps",
-        "engine/synchronous/audit/real_run.py",
+        "engine/runner/audit/real_run.py",
         " or keeps_numbers(reference.outcome)",
         "",
         f"{REAL_RUN}::test_logits_that_outlive_the_call_hold_no_outliers[kept]",
     ),
     Mutant(
         "real-run-alarm",
-        "engine/synchronous/audit/real_run.py",
+        "engine/runner/audit/real_run.py",
         "loss_state.new_values().keys() != reference.outcome.state.keys()",
         "False",
         f"{REAL_RUN}::test_an_alarm_that_only_the_outliers_set_off_does_not_count",
     ),
     Mutant(
         "real-run-sandbox",
-        "engine/synchronous/audit/real_run.py",
+        "engine/runner/audit/real_run.py",
         " or conduct.needs_sandbox",
         "",
         f"{REAL_RUN}::test_a_write_that_only_the_sandbox_undoes_happens_once",
     ),
     Mutant(
         "real-run-image-bits",
-        "engine/synchronous/audit/real_run.py",
+        "engine/runner/audit/real_run.py",
         "context.number == 0",
         "True",
         f"{REAL_RUN}::test_an_audit_of_a_later_batch_leaves_the_bits_of_a_convolutional_network",
     ),
     Mutant(
         "real-run-ranks",
-        "engine/synchronous/audit/real_run.py",
+        "engine/runner/audit/real_run.py",
         "has_other_ranks() or model.communicates",
         "False",
         f"{REAL_RUN}::test_a_rank_repeats_no_real_attempt_whose_collectives_the_others_may_have_met",
     ),
     Mutant(
         "real-run-budget",
-        "engine/synchronous/audit/real_run.py",
+        "engine/runner/audit/real_run.py",
         "choice.room is not None",
         "False",
         f"{REAL_RUN}::test_a_budget_has_no_room_for_the_comparison_beside_a_step",
     ),
     Mutant(
         "real-run-edited-batch",
-        "engine/synchronous/audit/real_run.py",
+        "engine/runner/audit/real_run.py",
         "not choice.is_verified and choice.ledger is None",
         "False",
         f"{REAL_RUN}::test_an_attempt_that_could_not_be_undone_is_not_the_compared_one[edited batch]",
     ),
     Mutant(
         "real-run-accumulates",
-        "engine/synchronous/audit/real_run.py",
+        "engine/runner/audit/real_run.py",
         "context.accumulates and not choice.is_verified",
         "False",
         f"{REAL_RUN}::test_an_attempt_that_could_not_be_undone_is_not_the_compared_one[earlier gradient]",
     ),
     Mutant(
         "real-run-outside-tensor",
-        "engine/synchronous/audit/real_run.py",
+        "engine/runner/audit/real_run.py",
         "len(reference.trained) > len(model.parameters)",
         "False",
         f"{REAL_RUN}::test_an_attempt_that_could_not_be_undone_is_not_the_compared_one[outside tensor]",
     ),
     Mutant(
         "real-run-gpu",
-        "engine/synchronous/audit/real_run.py",
+        "engine/runner/audit/real_run.py",
         'model.device.type != "cpu"',
         "False",
         "tests/engine/synchronous/test_gpu.py::test_the_stand_ins_of_an_audit_stay_in_the_sandbox_that_catches_assertions",
     ),
     Mutant(
         "whole-batch-terms",
-        "waves/microbatches/matching.py",
+        "optimizations/microbatches/matching.py",
         "require_same_terms(whole, [part.terms for part in parts if part.terms], is_trimmed=bool(evidence.sides))",
         "return evidence",
         f"{REAL_RUN}::test_what_only_the_whole_batch_does_is_found_even_if_the_values_match"
@@ -107,7 +107,7 @@ MUTANTS = [
     ),
     Mutant(
         "whole-batch-trace",
-        "engine/synchronous/audit/baseline.py",
+        "engine/runner/audit/baseline.py",
         " and reference.conduct.leaves_no_trace",
         "",
         f"{REAL_RUN}::test_what_only_the_whole_batch_does_is_found_even_if_the_values_match"
@@ -115,7 +115,7 @@ MUTANTS = [
     ),
     Mutant(
         "whole-batch-unaudited",
-        "engine/synchronous/audit/auditor.py",
+        "engine/runner/audit/auditor.py",
         "if choice.awaits_whole_batch:",
         "if False:",
         f"{REAL_RUN}::test_the_check_is_completed_if_the_audit_cannot_be_made",

@@ -2,22 +2,24 @@
 
 from ..mutant import Mutant
 
-SKIPPER = "waves/skipping/skipper.py"
-LEDGER = "waves/ledger.py"
-FAST_PATH = "waves/skipping/fast_path.py"
-AUDITOR = "engine/synchronous/audit/auditor.py"
-COMPARISON = "engine/synchronous/audit/comparison.py"
-OUTCOME = "engine/synchronous/audit/outcome.py"
-RUNS = "engine/synchronous/audit/runs.py"
+SKIPPER = "optimizations/skipping/skipper.py"
+LEDGER = "optimizations/ledger.py"
+FAST_PATH = "optimizations/skipping/fast_path.py"
+AUDITOR = "engine/runner/audit/auditor.py"
+COMPARISON = "engine/runner/audit/comparison.py"
+OUTCOME = "engine/runner/audit/outcome.py"
+RUNS = "engine/runner/audit/runs.py"
 
-PREFIX_GUARDS = "tests/waves/skipping/test_prefix_guards.py"
-REPLAYS_TESTS = "tests/waves/skipping/test_replays.py"
-SKIPPING_GUARDS = "tests/waves/skipping/test_guards.py"
-SKIPPING_TESTS = "tests/waves/skipping/test_skipping.py"
-AUDITED = "tests/engine/synchronous/audit/test_skipping.py"
-WHOLE_BATCHES = "tests/engine/synchronous/choosing/test_whole_batches.py"
-UNREACHED = "tests/waves/skipping/test_experts.py::test_an_expert_that_only_padding_reaches_gets_the_plain_loops_zeros"
-FALSE_REFUSALS = "tests/waves/skipping/test_false_refusals.py"
+PREFIX_GUARDS = "tests/optimizations/skipping/test_prefix_guards.py"
+REPLAYS_TESTS = "tests/optimizations/skipping/test_replays.py"
+SKIPPING_GUARDS = "tests/optimizations/skipping/test_guards.py"
+SKIPPING_TESTS = "tests/optimizations/skipping/test_skipping.py"
+AUDITED = "tests/engine/runner/audit/test_skipping.py"
+WHOLE_BATCHES = "tests/engine/runner/choosing/test_whole_batches.py"
+UNREACHED = (
+    "tests/optimizations/skipping/test_experts.py::test_an_expert_that_only_padding_reaches_gets_the_plain_loops_zeros"
+)
+FALSE_REFUSALS = "tests/optimizations/skipping/test_false_refusals.py"
 
 MUTANTS = [
     Mutant(
@@ -29,10 +31,10 @@ MUTANTS = [
     ),
     Mutant(
         "audit-extremes",
-        "waves/checks/stand_ins.py",
+        "safety/checks/stand_ins.py",
         "torch.where(signs > 0, largest, values, out=values)",
         "pass",
-        "tests/waves/checks/test_stand_ins.py::test_the_extremes_are_both_ends_of_the_real_tokens_range",
+        "tests/safety/checks/test_stand_ins.py::test_the_extremes_are_both_ends_of_the_real_tokens_range",
     ),
     Mutant(
         "audit-outliers-outside-domain",
@@ -78,7 +80,7 @@ MUTANTS = [
     ),
     Mutant(
         "audit-of-four-samples",
-        "engine/synchronous/features/rewritten.py",
+        "engine/runner/features/rewritten.py",
         "not self.path.verdict.is_compared",
         "False",
         f"{AUDITED}::test_without_audits_skipping_is_compared_on_four_samples[whole]",
@@ -92,7 +94,7 @@ MUTANTS = [
     ),
     Mutant(
         "audit-part-with-padding",
-        "engine/synchronous/audit/parts.py",
+        "engine/runner/audit/parts.py",
         "if choice.skips else groups",
         "if False else groups",
         f"{AUDITED}::TestBriefAudits::test_a_part_has_padding_even_if_the_first_microbatches_have_none",
@@ -106,35 +108,35 @@ MUTANTS = [
     ),
     Mutant(
         "experts-unreached",
-        "waves/skipping/experts.py",
+        "optimizations/skipping/experts.py",
         "raise ExpertUnreached(Code",
         "ExpertUnreached(Code",
         f"{UNREACHED}[False-split]",
     ),
     Mutant(
         "experts-verified",
-        "engine/synchronous/attempts/attempt_verifier.py",
+        "engine/runner/attempts/attempt_verifier.py",
         "require_reached_experts(self._model.tree,",
         "(self._model.module,",
         f"{UNREACHED}[False-split]",
     ),
     Mutant(
         "weighting-of-whole-ranks",
-        "waves/microbatches/split.py",
+        "optimizations/microbatches/split.py",
         "self.needs_weighting and",
         "False and",
         f"{WHOLE_BATCHES}::test_ranks_with_whole_batches_are_weighed_by_what_their_loss_is_a_mean_over",
     ),
     Mutant(
         "skipper-caught-side-effect",
-        "waves/checks/sandbox.py",
+        "safety/checks/sandbox.py",
         "raise Refused(*self._refusal) from None",
         "pass",
         f"{SKIPPING_GUARDS}::test_the_check_keeps_all_tokens[caught side effect]",
     ),
     Mutant(
         "skipper-unconfirmed-guess",
-        "waves/skipping/fast_path.py",
+        "optimizations/skipping/fast_path.py",
         "GUESSES - self.verdict.confirmed",
         "set()",
         f"{PREFIX_GUARDS}::test_a_prefix_that_no_check_has_seen_is_not_shared",

@@ -2,29 +2,29 @@
 
 from ..mutant import Mutant
 
-MODE = "waves/skipping/mode.py"
-DEFERRED = "waves/skipping/deferred.py"
-POSTPONED = "waves/skipping/postponed.py"
-ROWS = "waves/skipping/rows.py"
-OPERATORS = "waves/skipping/operators.py"
-ARGUMENTS = "waves/skipping/arguments.py"
-PREFIXES = "waves/skipping/prefixes.py"
-LAYOUTS = "waves/batch/layouts.py"
-FUSED = "waves/skipping/fused.py"
-HEADS = "waves/skipping/heads.py"
-DROPOUT = "waves/kernels/dropout.py"
-MIRROR = "waves/skipping/mirror.py"
+MODE = "optimizations/skipping/mode.py"
+DEFERRED = "optimizations/skipping/deferred.py"
+POSTPONED = "optimizations/skipping/postponed.py"
+ROWS = "optimizations/skipping/rows.py"
+OPERATORS = "optimizations/skipping/operators.py"
+ARGUMENTS = "optimizations/skipping/arguments.py"
+PREFIXES = "optimizations/skipping/prefixes.py"
+LAYOUTS = "batch/layouts.py"
+FUSED = "optimizations/skipping/fused.py"
+HEADS = "optimizations/skipping/heads.py"
+DROPOUT = "optimizations/kernels/dropout.py"
+MIRROR = "optimizations/skipping/mirror.py"
 TENSORS = "_utils/_torch/tensors.py"
 
 
 GPU_TESTS = "tests/engine/synchronous/test_gpu.py"
-OPERATOR_GUARDS = "tests/waves/skipping/test_operator_guards.py"
-OUTSIDE_CODE_TESTS = "tests/waves/skipping/test_outside_code.py"
-PREFIX_GUARDS = "tests/waves/skipping/test_prefix_guards.py"
-REPLAYS_TESTS = "tests/waves/skipping/test_replays.py"
-SKIPPING_GUARDS = "tests/waves/skipping/test_guards.py"
-SKIPPING_TESTS = "tests/waves/skipping/test_skipping.py"
-SKIPPING_TOGETHER_TESTS = "tests/waves/skipping/test_skipping_together.py"
+OPERATOR_GUARDS = "tests/optimizations/skipping/test_operator_guards.py"
+OUTSIDE_CODE_TESTS = "tests/optimizations/skipping/test_outside_code.py"
+PREFIX_GUARDS = "tests/optimizations/skipping/test_prefix_guards.py"
+REPLAYS_TESTS = "tests/optimizations/skipping/test_replays.py"
+SKIPPING_GUARDS = "tests/optimizations/skipping/test_guards.py"
+SKIPPING_TESTS = "tests/optimizations/skipping/test_skipping.py"
+SKIPPING_TOGETHER_TESTS = "tests/optimizations/skipping/test_skipping_together.py"
 
 MUTANTS = [
     Mutant(
@@ -85,7 +85,7 @@ MUTANTS = [
     ),
     Mutant(
         "mode-custom-function-on-prefix",
-        "waves/skipping/lineage.py",
+        "optimizations/skipping/lineage.py",
         "self.mark(output, Descent(layout.unshared or layout, placement))",
         "self.mark(output, Descent(layout, placement))",
         f"{PREFIX_GUARDS}::test_samples_that_begin_to_differ_get_their_own_gradient[custom function]",
@@ -197,7 +197,7 @@ MUTANTS = [
     ),
     Mutant(
         "operators-square-batch",
-        "waves/skipping/placement.py",
+        "optimizations/skipping/placement.py",
         "order[first], order[second] = order[second], order[first]",
         "pass",
         f"{SKIPPING_TOGETHER_TESTS}::test_a_square_batch[True]",
@@ -218,7 +218,7 @@ MUTANTS = [
     ),
     Mutant(
         "operators-stale-packed-rows",
-        "waves/skipping/token_wise.py",
+        "optimizations/skipping/token_wise.py",
         "return version_of(tensor), tensor",
         "return tensor",
         f"{OPERATOR_GUARDS}::test_an_operator_that_is_not_token_wise_is_left_to_torch[write between two layers]",
@@ -253,21 +253,21 @@ MUTANTS = [
     ),
     Mutant(
         "operators-named-operand",
-        "waves/skipping/token_wise.py",
+        "optimizations/skipping/token_wise.py",
         "any(isinstance(option, Tensor) for option in kwargs.values())",
         "False",
         f"{OPERATOR_GUARDS}::test_an_operator_that_is_not_token_wise_is_left_to_torch[named operand]",
     ),
     Mutant(
         "operators-broadcast-operand",
-        "waves/skipping/token_wise.py",
+        "optimizations/skipping/token_wise.py",
         "activation.shape[:-1] != deferred.tokens or",
         "",
         f"{OPERATOR_GUARDS}::test_an_operator_that_is_not_token_wise_is_left_to_torch[broadcast residual]",
     ),
     Mutant(
         "operators-different-layouts",
-        "waves/skipping/token_wise.py",
+        "optimizations/skipping/token_wise.py",
         " or operand.source.layout is not layout",
         "",
         f"{OPERATOR_GUARDS}::test_two_encodings_with_different_padding_are_not_added_row_by_row",
@@ -281,14 +281,14 @@ MUTANTS = [
     ),
     Mutant(
         "operators-regrouped-features",
-        "waves/skipping/token_wise.py",
+        "optimizations/skipping/token_wise.py",
         "not values.source.layout.fits(shape)",
         "False",
         f"{OPERATOR_GUARDS}::test_an_operator_that_is_not_token_wise_is_left_to_torch[features that are regrouped]",
     ),
     Mutant(
         "operators-view-without-gradients",
-        "waves/skipping/token_wise.py",
+        "optimizations/skipping/token_wise.py",
         "if values.requires_grad and not torch.is_grad_enabled():",
         "if False:",
         f"{OPERATOR_GUARDS}::test_an_operator_that_is_not_token_wise_is_left_to_torch[view without gradients]",
@@ -337,14 +337,14 @@ MUTANTS = [
     ),
     Mutant(
         "operators-ranking",
-        "waves/skipping/reads.py",
+        "optimizations/skipping/reads.py",
         "self.require_no_filler(values, layout)",
         "pass",
         f"{SKIPPING_GUARDS}::test_a_change_between_two_checks_is_repeated_with_all_tokens[ranking]",
     ),
     Mutant(
         "operators-filler",
-        "waves/skipping/reads.py",
+        "optimizations/skipping/reads.py",
         "self._ledger.note(Code.READS_PADDING, text)",
         "(Code.READS_PADDING, text)",
         f"{SKIPPING_GUARDS}::test_a_change_between_two_checks_is_repeated_with_all_tokens[ranking]",
@@ -400,7 +400,7 @@ MUTANTS = [
     ),
     Mutant(
         "layouts-interrupted-prefix",
-        "waves/batch/sharing.py",
+        "batch/sharing.py",
         ".cumprod(1)",
         "",
         f"{PREFIX_GUARDS}::test_equal_tokens_after_a_difference_are_no_prefix",

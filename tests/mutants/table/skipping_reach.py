@@ -2,18 +2,20 @@
 
 from ..mutant import Mutant
 
-EXPERTS = "waves/skipping/experts.py"
-MASK_READER = "waves/skipping/masks.py"
-RANKINGS = "waves/skipping/reads.py"
+EXPERTS = "optimizations/skipping/experts.py"
+MASK_READER = "optimizations/skipping/masks.py"
+RANKINGS = "optimizations/skipping/reads.py"
 
-ROUTED = "tests/waves/skipping/test_experts.py::test_only_real_tokens_are_computed"
-MASKS = "tests/waves/skipping/test_masks.py"
+ROUTED = "tests/optimizations/skipping/test_experts.py::test_only_real_tokens_are_computed"
+MASKS = "tests/optimizations/skipping/test_masks.py"
 TEACHER = f"{MASKS}::test_a_token_that_is_later_hidden_from_a_teacher_is_still_computed"
-CAPACITY = "tests/waves/skipping/test_experts.py::test_a_capacity_that_overflows_only_later"
+CAPACITY = "tests/optimizations/skipping/test_experts.py::test_a_capacity_that_overflows_only_later"
 
 MUTANTS = [
     Mutant("reach-capacity-skipping", RANKINGS, "if counts_down_rows(values, dim)", "if False", CAPACITY),
-    Mutant("reach-capacity-splitting", "waves/checks/arrangements.py", "if whole.queues and", "if False and", CAPACITY),
+    Mutant(
+        "reach-capacity-splitting", "safety/checks/arrangements.py", "if whole.queues and", "if False and", CAPACITY
+    ),
     Mutant(
         "reach-holes",
         MASK_READER,
@@ -25,7 +27,7 @@ MUTANTS = [
     Mutant("reach-detached-teacher", MASK_READER, "ledger.stop(Code.READS_PADDING, text)", "pass", TEACHER),
     Mutant(
         "reach-masked-calls",
-        "waves/skipping/fast_path.py",
+        "optimizations/skipping/fast_path.py",
         "require_gradient_in_masked_calls(self.ledger, graph)",
         "pass",
         TEACHER,
@@ -60,16 +62,16 @@ MUTANTS = [
     ),
     Mutant(
         "reach-quantized-result",
-        "waves/skipping/quantized.py",
+        "optimizations/skipping/quantized.py",
         "raise Refused",
         "Refused",
-        "tests/waves/skipping/test_quantized.py::test_a_function_with_another_kind_of_result_computes_all_tokens",
+        "tests/optimizations/skipping/test_quantized.py::test_a_function_with_another_kind_of_result_computes_all_tokens",
     ),
     Mutant(
         "reach-index-of-a-view",
-        "waves/skipping/arguments.py",
+        "optimizations/skipping/arguments.py",
         " and item.dim() > 0",
         "",
-        "tests/waves/skipping/test_false_refusals.py::test_real_tokens_may_be_edited_in_place_unless_a_view_of_them_is_held",
+        "tests/optimizations/skipping/test_false_refusals.py::test_real_tokens_may_be_edited_in_place_unless_a_view_of_them_is_held",
     ),
 ]

@@ -5,7 +5,7 @@ from ..mutant import Mutant
 SOURCE = "devices/products/split_products.cpp"
 TERMS = "devices/products/terms.hpp"
 BINDING = "devices/products/split.py"
-KERNEL = "waves/kernels/products.py"
+KERNEL = "optimizations/kernels/products.py"
 ALGORITHMS = "devices/convolutional/algorithms.py"
 
 OF_KERNEL = "tests/devices/test_split_products.py"
@@ -17,7 +17,7 @@ TINY = f"{OF_KERNEL}::test_tiny_factors_and_tiny_products_are_left_to_torch[mode
 TINY_TOKEN = f"{OF_KERNEL}::test_a_tiny_token_leaves_only_a_forward_to_torch[model]"
 ZEROS = f"{OF_KERNEL}::test_zeros_and_dead_features_keep_the_kernel[model-forward]"
 
-OF_ENGINE = "tests/waves/kernels/test_split_products.py"
+OF_ENGINE = "tests/optimizations/kernels/test_split_products.py"
 PRECISION = f"{OF_ENGINE}::test_convolutions_do_not_follow_the_precision_of_products"
 
 

@@ -2,26 +2,26 @@
 
 from ..mutant import Mutant
 
-VERIFICATION = "waves/microbatches/forward_verification.py"
-COEFFICIENTS = "waves/microbatches/coefficients.py"
-OUTPUTS = "waves/microbatches/merging.py"
-PADDING = "waves/batch/padding.py"
-MODULE_STATE = "waves/checks/module_changes.py"
-GRAPH = "waves/graph.py"
+VERIFICATION = "engine/runner/attempts/forward_verification.py"
+COEFFICIENTS = "optimizations/microbatches/coefficients.py"
+OUTPUTS = "optimizations/microbatches/merging.py"
+PADDING = "batch/padding.py"
+MODULE_STATE = "safety/state/module_changes.py"
+GRAPH = "model/graph.py"
 WEIGHT_GRADIENTS = "waves/weight_gradients.py"
-RETRY = "waves/microbatches/retry.py"
-SNAPSHOT = "waves/snapshot.py"
+RETRY = "optimizations/microbatches/retry.py"
+SNAPSHOT = "safety/state/snapshot.py"
 
 BACKWARD_GUARDS = "tests/waves/test_backward_guards.py"
-ENGINE_GUARDS = "tests/engine/synchronous/choosing/test_guards.py"
-EVERY_BATCH_TESTS = "tests/waves/microbatches/test_every_batch.py"
+ENGINE_GUARDS = "tests/engine/runner/choosing/test_guards.py"
+EVERY_BATCH_TESTS = "tests/optimizations/microbatches/test_every_batch.py"
 GPU_TESTS = "tests/engine/synchronous/test_gpu.py"
 PLATFORMS_TESTS = "tests/compat/test_platforms.py"
-RECHECK_GUARDS = "tests/waves/microbatches/test_recheck_guards.py"
-SKIPPING_GUARDS = "tests/waves/skipping/test_guards.py"
-SPLITTING_GUARDS = "tests/waves/microbatches/test_guards.py"
-TERM_GUARDS = "tests/waves/microbatches/test_term_guards.py"
-UNDOING_TESTS = "tests/engine/synchronous/attempts/test_undoing.py"
+RECHECK_GUARDS = "tests/optimizations/microbatches/test_recheck_guards.py"
+SKIPPING_GUARDS = "tests/optimizations/skipping/test_guards.py"
+SPLITTING_GUARDS = "tests/optimizations/microbatches/test_guards.py"
+TERM_GUARDS = "tests/optimizations/microbatches/test_term_guards.py"
+UNDOING_TESTS = "tests/engine/runner/attempts/test_undoing.py"
 
 MUTANTS = [
     Mutant(
@@ -257,7 +257,7 @@ MUTANTS = [
     ),
     Mutant(
         "module-state-filled-container",
-        "waves/module_contents.py",
+        "model/module_contents.py",
         "if any(self._empty):",
         "if False:",
         f"{SPLITTING_GUARDS}::test_the_check_leaves_the_modules_as_they_were",
@@ -271,21 +271,21 @@ MUTANTS = [
     ),
     Mutant(
         "module-state-modules-after-check",
-        "waves/checks/rehearsal.py",
+        "safety/state/rehearsal.py",
         "modules.restore()",
         "pass",
         f"{SPLITTING_GUARDS}::test_the_check_leaves_the_modules_as_they_were",
     ),
     Mutant(
         "module-state-random-state-after-check",
-        "waves/checks/rehearsal.py",
+        "safety/state/rehearsal.py",
         "random_state.restore()",
         "pass",
         f"{SPLITTING_GUARDS}::test_the_check_leaves_earlier_gradients_and_the_random_state",
     ),
     Mutant(
         "module-state-gradients-after-check",
-        "waves/checks/rehearsal.py",
+        "safety/state/rehearsal.py",
         "give_gradients(parameters, gradients)",
         "pass",
         f"{SPLITTING_GUARDS}::test_the_check_leaves_earlier_gradients_and_the_random_state",

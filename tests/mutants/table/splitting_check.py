@@ -2,30 +2,30 @@
 
 from ..mutant import Mutant
 
-CHECK = "waves/microbatches/check.py"
-SANDBOX = "waves/checks/sandbox.py"
-PROJECTION = "waves/checks/projection.py"
-SPLITTER = "waves/microbatches/splitter.py"
-ROWS = "waves/batch/rows.py"
-SAMPLES = "waves/batch/samples.py"
-DROPOUT = "waves/checks/dropout.py"
-HISTORY = "waves/checks/history.py"
-PROBE = "waves/checks/probe.py"
+CHECK = "optimizations/microbatches/check.py"
+SANDBOX = "safety/checks/sandbox.py"
+PROJECTION = "safety/checks/projection.py"
+SPLITTER = "optimizations/microbatches/splitter.py"
+ROWS = "batch/rows.py"
+SAMPLES = "batch/samples.py"
+DROPOUT = "safety/checks/dropout.py"
+HISTORY = "safety/checks/history.py"
+PROBE = "safety/checks/probe.py"
 
-ENGINE_GUARDS = "tests/engine/synchronous/choosing/test_guards.py"
-OUTSIDE_CODE_TESTS = "tests/waves/skipping/test_outside_code.py"
-RECHECK_GUARDS = "tests/waves/microbatches/test_recheck_guards.py"
-SAME_GRADIENT_TESTS = "tests/waves/microbatches/test_same_gradient.py"
-SAMPLED_CHECK_TESTS = "tests/waves/microbatches/test_sampled_check.py"
-SPLITTING_GUARDS = "tests/waves/microbatches/test_guards.py"
+ENGINE_GUARDS = "tests/engine/runner/choosing/test_guards.py"
+OUTSIDE_CODE_TESTS = "tests/optimizations/skipping/test_outside_code.py"
+RECHECK_GUARDS = "tests/optimizations/microbatches/test_recheck_guards.py"
+SAME_GRADIENT_TESTS = "tests/optimizations/microbatches/test_same_gradient.py"
+SAMPLED_CHECK_TESTS = "tests/optimizations/microbatches/test_sampled_check.py"
+SPLITTING_GUARDS = "tests/optimizations/microbatches/test_guards.py"
 
 MUTANTS = [
     Mutant(
         "check-pairs",
-        "waves/checks/arrangements.py",
+        "safety/checks/arrangements.py",
         "sum(samples) in whole.pairings",
         "False",
-        "tests/waves/microbatches/test_lucky_matches.py"
+        "tests/optimizations/microbatches/test_lucky_matches.py"
         "::test_a_search_for_pairs_that_finds_none_at_first_keeps_the_batch_whole",
     ),
     Mutant(
@@ -51,28 +51,28 @@ MUTANTS = [
     ),
     Mutant(
         "check-required-match",
-        "waves/microbatches/matching.py",
+        "optimizations/microbatches/matching.py",
         "self._refuse(best,",
         "(lambda *_, **__: None)(best,",
         f"{SPLITTING_GUARDS}::test_the_check_keeps_the_batch_whole[gradient]",
     ),
     Mutant(
         "check-large-rounding",
-        "waves/checks/rounding.py",
+        "safety/checks/rounding.py",
         "if not matches(limit):\n            raise TooMuchRounding\n        return min(measured, limit)",
         "return measured",
-        "tests/waves/checks/test_rounding.py::test_rounding_in_which_a_fault_could_hide_keeps_the_batch_whole",
+        "tests/safety/checks/test_rounding.py::test_rounding_in_which_a_fault_could_hide_keeps_the_batch_whole",
     ),
     Mutant(
         "check-unexplained-difference",
-        "waves/checks/rounding.py",
+        "safety/checks/rounding.py",
         "_MARGIN * self.difference(result, sign=sign)",
         "_MAX_ROUNDING",
-        "tests/waves/checks/test_rounding.py::test_a_coupling_of_the_same_size_keeps_the_batch_whole",
+        "tests/safety/checks/test_rounding.py::test_a_coupling_of_the_same_size_keeps_the_batch_whole",
     ),
     Mutant(
         "check-mismatch",
-        "waves/microbatches/matching.py",
+        "optimizations/microbatches/matching.py",
         "if best.worst > tolerance:",
         "if False:",
         f"{SPLITTING_GUARDS}::test_the_check_keeps_the_batch_whole[gradient]",
@@ -107,35 +107,35 @@ MUTANTS = [
     ),
     Mutant(
         "check-term-without-targets",
-        "waves/microbatches/matching.py",
+        "optimizations/microbatches/matching.py",
         "raise Refused(Code.NO_TARGETS, text, scope=Scope.UNTIL_RET",
         "Refused(Code.NO_TARGETS, text, scope=Scope.UNTIL_RET",
         f"{SPLITTING_GUARDS}::test_a_term_without_targets_leaves_the_check_undecided",
     ),
     Mutant(
         "check-same-terms",
-        "waves/microbatches/matching.py",
+        "optimizations/microbatches/matching.py",
         "require_same_terms(whole.terms,",
         "(lambda *_, **__: None)(whole.terms,",
         f"{SPLITTING_GUARDS}::test_the_check_keeps_the_batch_whole[hidden statistic]",
     ),
     Mutant(
         "check-different-divisors",
-        "waves/microbatches/matching.py",
+        "optimizations/microbatches/matching.py",
         "raise Mismatch(Code.TERMS, DIFFERENT_DIVISORS)",
         "Mismatch(Code.TERMS, DIFFERENT_DIVISORS)",
         f"{SPLITTING_GUARDS}::test_the_check_keeps_the_batch_whole[sum beside a mean]",
     ),
     Mutant(
         "check-outputs",
-        "waves/microbatches/matching.py",
+        "optimizations/microbatches/matching.py",
         "self._needs_outputs or evidence.sides",
         "False",
         f"{SAME_GRADIENT_TESTS}::test_an_output_that_cannot_be_merged_keeps_the_batch_whole",
     ),
     Mutant(
         "check-caught-side-effect",
-        "waves/checks/sandbox.py",
+        "safety/checks/sandbox.py",
         "raise Refused(*self._refusal) from None",
         "pass",
         f"{SPLITTING_GUARDS}::test_the_check_keeps_the_batch_whole[caught side effect]",
@@ -149,7 +149,7 @@ MUTANTS = [
     ),
     Mutant(
         "check-python-draw",
-        "waves/microbatches/check_runs.py",
+        "optimizations/microbatches/check_runs.py",
         'raise Refused(Code.RANDOM_NUMBERS, "the loss draws random ',
         'Refused(Code.RANDOM_NUMBERS, "the loss draws random ',
         f"{SPLITTING_GUARDS}::test_the_check_keeps_the_batch_whole[Python draw]",
@@ -163,14 +163,14 @@ MUTANTS = [
     ),
     Mutant(
         "check-nonlinear-loss",
-        "waves/microbatches/check_runs.py",
+        "optimizations/microbatches/check_runs.py",
         "raise Refused(Code.TERMS, text)",
         "Refused(Code.TERMS, text)",
         f"{SPLITTING_GUARDS}::test_the_check_keeps_the_batch_whole[function of a mean]",
     ),
     Mutant(
         "check-draw-in-backward",
-        "waves/microbatches/check_runs.py",
+        "optimizations/microbatches/check_runs.py",
         'raise Refused(Code.RANDOM_NUMBERS, "the backward draws ran',
         'Refused(Code.RANDOM_NUMBERS, "the backward draws ran',
         f"{SPLITTING_GUARDS}::test_the_check_keeps_the_batch_whole[draw in the backward]",
@@ -282,7 +282,7 @@ MUTANTS = [
     ),
     Mutant(
         "splitter-final-coupling",
-        "waves/microbatches/matching.py",
+        "optimizations/microbatches/matching.py",
         "text, scope=Scope.FOREVER)",
         "text)",
         f"{RECHECK_GUARDS}::test_a_loss_that_was_coupled_is_not_trusted_when_it_matches_later",

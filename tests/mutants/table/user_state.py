@@ -2,13 +2,13 @@
 
 from ..mutant import Mutant
 
-REACH, PLACES = "waves/checks/reach.py", "waves/checks/places.py"
+REACH, PLACES = "safety/state/reach.py", "safety/state/places.py"
 GRADIENT, STEPS = "integrations/gradient.py", "integrations/trainer_steps.py"
 STRATEGIES, LIGHTNING = "integrations/strategies.py", "integrations/lightning_steps.py"
 
 SETUP, HOOKS = "tests/integrations/test_lightning_setup.py", "tests/integrations/test_lightning_gradients.py"
 CHANGED_LOSS = f"{HOOKS}::test_a_loss_that_is_changed_before_its_backward_changes_the_gradient"
-FOUND = "tests/waves/checks/test_reach.py"
+FOUND = "tests/safety/state/test_reach.py"
 FURTHER = f"{FOUND}::test_further_state_changes_once_for_each_batch"
 LAYERS = f"{FOUND}::test_a_layer_in_a_list_counts_each_sample_once"
 SCHEDULER = f"{FOUND}::test_a_scheduler_inside_the_loss_steps_once_for_each_batch[exponential]"
@@ -23,14 +23,14 @@ OVERLAP = f"{WRAPPED}::test_batches_overlap_only_past_what_passes_the_call_on"
 MUTANTS = [
     Mutant(
         "user-code-of-tool",
-        "waves/checks/user_code.py",
+        "safety/state/user_code.py",
         "issubclass(type(loss), WrappedLoss)",
         "False",
         f"{HELPER}[through_accelerate]",
     ),
     Mutant(
         "user-code-installed",
-        "waves/checks/user_code.py",
+        "safety/state/user_code.py",
         ' or definition.__globals__.get("__name__") in self._loss_modules',
         "",
         f"{FOUND}::test_an_installed_loss_and_its_owner_count_as_the_users",
@@ -39,7 +39,7 @@ MUTANTS = [
     Mutant("reach-scheduler-rate", REACH, "self._add_settings(named)", "pass", SCHEDULER),
     Mutant(
         "reach-operator-methods",
-        "waves/checks/special_methods.py",
+        "safety/state/special_methods.py",
         "_OPERATOR_METHODS | {",
         "{",
         f"{FOUND}::test_an_operator_method_changes_its_object_once_for_each_batch[ior]",
@@ -53,10 +53,10 @@ MUTANTS = [
     ),
     Mutant(
         "reach-large-array",
-        "waves/checks/rehearsal.py",
+        "safety/state/rehearsal.py",
         "reporting_writes(loss_state, model), ",
         "",
-        "tests/waves/checks/test_large_data.py::test_a_write_is_reported_once[item]",
+        "tests/safety/state/test_large_data.py::test_a_write_is_reported_once[item]",
     ),
     Mutant(
         "reach-wrapped-container",
@@ -71,24 +71,24 @@ MUTANTS = [
     ),
     Mutant(
         "reach-objects-in-layers",
-        "waves/module_contents.py",
+        "model/module_contents.py",
         "return unopened",
         "return set()",
         f"{LAYERS}[object in a dict]",
     ),
     Mutant(
         "reach-computed-names",
-        "waves/checks/user_code.py",
+        "safety/state/user_code.py",
         "names.attributes.add_texts(texts)",
         "pass",
         f"{FURTHER}[computed_name]",
     ),
     Mutant(
         "side-effect-fits-budget",
-        "engine/synchronous/budget/planner.py",
+        "engine/runner/budget/planner.py",
         "(Code.SIDE_EFFECT) and not runs_once:",
         "(Code.SIDE_EFFECT):",
-        "tests/waves/checks/test_loss_state.py::test_a_batch_with_a_side_effect_stays_whole_if_it_fits_in_the_budget",
+        "tests/safety/state/test_loss_state.py::test_a_batch_with_a_side_effect_stays_whole_if_it_fits_in_the_budget",
     ),
     Mutant("places-long-history", PLACES, "remove_last(container)", "pass", f"{FURTHER}[long list]"),
     Mutant(
@@ -194,7 +194,7 @@ MUTANTS = [
     ),
     Mutant(
         "reach-thread-local",
-        "waves/checks/held.py",
+        "safety/state/held.py",
         "threading.local if issubclass(kind, threading.local) else object",
         "object",
         f"{FURTHER}[rare_holders]",

@@ -86,7 +86,7 @@ def test_many_ranks_wait_for_the_longest_batch():
 
 @pytest.mark.parametrize("tied", [False, True])
 def test_a_recorded_workload(monkeypatch, tied):
-    monkeypatch.setattr("wavelet.waves.batch.cost.MIN_WORK", 0)
+    monkeypatch.setattr("wavelet.batch.cost.MIN_WORK", 0)
     monkeypatch.setattr("wavelet.exchange.sync.rows.MIN_BYTES", 0)
     model = nn.Sequential(nn.Embedding(100, 8), nn.Linear(8, 8).requires_grad_(False), nn.Linear(8, 100, bias=False))
     if tied:

@@ -15,8 +15,8 @@ import torch
 
 import wavelet
 from tests.programs.front_ends import FRONT_ENDS
-from wavelet.waves.batch import cost
-from wavelet.waves.kernels.convolutional import operators
+from wavelet.batch import cost
+from wavelet.optimizations.kernels.convolutional import operators
 
 from . import stages
 from .losses import ImageMetric, Loss

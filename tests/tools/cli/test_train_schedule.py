@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 from wavelet import Schedule
-from wavelet.engine.synchronous.evaluation.runtime import EvaluationRuntime
+from wavelet.engine.evaluation.runtime import EvaluationRuntime
 from wavelet.tools.cli.app import run
 from wavelet.tools.cli.training import most_common
 

@@ -2,11 +2,12 @@
 
 import pytest
 
+from wavelet.batch.shapes import fits
 from wavelet.waves.memory.budget import Budget
 from wavelet.waves.memory.costs import SMALL_BYTES, contention_under
 from wavelet.waves.memory.interlock import Chain, Interlock
 from wavelet.waves.memory.plan import BudgetError, Plan, make_plan
-from wavelet.waves.memory.profile import NO_CONTENTION, Contention, Profile, Smaller, Timing, fits
+from wavelet.waves.memory.profile import NO_CONTENTION, Contention, Profile, Smaller, Timing
 from wavelet.waves.memory.recorders import BlockBytes, BlockSeconds
 from wavelet.waves.memory.seconds import seconds_per_batch, simulate
 

@@ -1,1 +1,4 @@
-"""Attention for the CPU that computes only the keys that each query reads, and keeps nothing of size queries x keys."""
+"""Attention for the CPU that computes only the keys that each query reads, and keeps nothing of size queries x keys.
+
+It has a C++ implementation, and a portable one in torch's operators. Read `function.py` first.
+"""

@@ -10,7 +10,7 @@ import torch
 from wavelet._utils._torch.modules import buffer_table
 from wavelet.devices.fingerprint import fingerprints
 from wavelet.engine.asynchronous.replica import Replica
-from wavelet.waves.buffers_and_attributes import Slot, attributes_of, write
+from wavelet.model.buffers_and_attributes import Slot, attributes_of, write
 
 
 class Counts(NamedTuple):

@@ -7,7 +7,7 @@ from dataclasses import replace
 from statistics import fmean
 from typing import NamedTuple
 
-from wavelet.waves.refusal import Feature
+from wavelet.decisions.refusal import Feature
 from wavelet.waves.schedules import Optimization, Schedule
 
 IN_TURN = (

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 
-from wavelet.waves.batch.samples import Part, Samples
+from wavelet.batch.samples import Part, Samples
 
 _CHECKED_AGAIN = (10, 100, 1000)
 """The batches that are checked again, since the first may hide padding or a term that grows later."""

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 from torch.optim import Optimizer
 
+from wavelet.batch.samples import Part
 from wavelet.devices import Device, move, tensors_in
 from wavelet.devices.device import RandomState, autocasting
 from wavelet.devices.gradients import Gradients, give_gradients, take_gradients
@@ -32,12 +33,11 @@ from wavelet.engine.asynchronous.user_state import UserState
 from wavelet.engine.asynchronous.validation import Leaves
 from wavelet.engine.asynchronous.wave import Wave
 from wavelet.engine.common.options import Options
-from wavelet.engine.synchronous.attempts.shares import GradientRequest
+from wavelet.engine.runner.attempts.shares import GradientRequest
 from wavelet.exchange import Exchange
-from wavelet.waves.batch.samples import Part
-from wavelet.waves.buffers_and_attributes import ABSENT, BufferSlots, Slot, write
-from wavelet.waves.loss import num_targets, split_result
-from wavelet.waves.snapshot import Snapshot
+from wavelet.model.buffers_and_attributes import ABSENT, BufferSlots, Slot, write
+from wavelet.model.loss import num_targets, split_result
+from wavelet.safety.state.snapshot import Snapshot
 
 
 @dataclass

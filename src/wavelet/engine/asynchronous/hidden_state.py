@@ -13,8 +13,8 @@ from torch.overrides import TorchFunctionMode
 from wavelet._utils._torch.tensors import version_of
 from wavelet.devices import tensors_in
 from wavelet.devices.fingerprint import fingerprints
-from wavelet.waves.compiling import is_compiled
-from wavelet.waves.snapshot import Snapshot
+from wavelet.model.compiling import is_compiled
+from wavelet.safety.state.snapshot import Snapshot
 
 
 @contextmanager

@@ -17,7 +17,7 @@ from wavelet.engine.common.fork import quiet_before_fork
 from wavelet.engine.common.runtime import OneCall
 from wavelet.exchange import Exchange, ExchangeError
 from wavelet.exchange.transport.channel import AmongRanks
-from wavelet.waves.drains import draining
+from wavelet.safety.state.drains import draining
 from wavelet.waves.turns import NoProgressError
 
 

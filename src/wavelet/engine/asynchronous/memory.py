@@ -13,7 +13,7 @@ from wavelet.devices.allocator import allocator_in_use
 from wavelet.engine.asynchronous.profiler import Profiler, Watch
 from wavelet.engine.asynchronous.rules.rule import UpdateRule
 from wavelet.engine.asynchronous.wave import Wave, WaveGroup
-from wavelet.waves.compiling import is_compiled
+from wavelet.model.compiling import is_compiled
 from wavelet.waves.memory.budget import Budget
 from wavelet.waves.memory.costs import predict
 from wavelet.waves.memory.edges import BlockEdges

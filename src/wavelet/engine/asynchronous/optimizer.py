@@ -20,6 +20,7 @@ from wavelet._utils._torch.optimizers import drop_post_step_hooks, has_observed_
 from wavelet.devices import bytes_of, local
 from wavelet.devices.batches import holds_values, parts_of, reachable_tensors
 from wavelet.devices.gradients import Gradients, copy_all
+from wavelet.engine.optimizers import optimizer_step
 from wavelet.engine.optimizers.hyper_parameters import (
     HyperParameters,
     changed_entries,
@@ -28,7 +29,6 @@ from wavelet.engine.optimizers.hyper_parameters import (
 )
 from wavelet.engine.optimizers.optimizer_state import spread_as
 from wavelet.engine.optimizers.several import members
-from wavelet.engine.synchronous.update import optimizer_step
 
 Mapped = dict[Any, Any]
 """Maps an original, by its id or the address of its memory, to its copy."""

@@ -27,11 +27,11 @@ from torch import Tensor, nn
 from wavelet._utils.text.warnings import TrainingWarning, warn
 from wavelet.devices.fingerprint import fingerprints
 from wavelet.engine.asynchronous.replica import Replica
-from wavelet.waves.buffers_and_attributes import OF_EVERY_MODULE, Attributes, is_simple
-from wavelet.waves.checks.loss_state import MAX_BYTES
-from wavelet.waves.checks.places import is_plain_tensor
-from wavelet.waves.checks.reach import Reach, own_attributes
-from wavelet.waves.module_tree import ModuleTree
+from wavelet.model.buffers_and_attributes import OF_EVERY_MODULE, Attributes, is_simple
+from wavelet.model.module_tree import ModuleTree
+from wavelet.safety.state.loss_state import MAX_BYTES
+from wavelet.safety.state.places import is_plain_tensor
+from wavelet.safety.state.reach import Reach, own_attributes
 
 _MAX_DISTANCE = 64
 """The interval between looks, in forwards of a replica, doubles up to this. A look at ResNet-50 takes about 20 ms."""

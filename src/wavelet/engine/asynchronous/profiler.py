@@ -10,12 +10,13 @@ from typing import Any, Literal
 
 import torch
 
+from wavelet.batch.shapes import Shapes, fits, shapes_in
 from wavelet.devices import Device, bytes_of, tensors_in
 from wavelet.engine.asynchronous.rules.rule import UpdateRule
 from wavelet.engine.asynchronous.wave import Wave, WaveGroup
 from wavelet.waves.memory.blocks import CallRecorder, find_blocks, order_blocks
 from wavelet.waves.memory.edges import BlockEdges
-from wavelet.waves.memory.profile import NO_CONTENTION, Profile, Shapes, Timing, fits, model_print, shapes_in
+from wavelet.waves.memory.profile import NO_CONTENTION, Profile, Timing, model_print
 from wavelet.waves.memory.recorders import BlockBytes, BlockSeconds, BytesRecorder, SecondsRecorder
 from wavelet.waves.memory.seconds import contention_in, seconds_between
 from wavelet.waves.progress_events import Event, Watcher, timed

@@ -18,8 +18,8 @@ from wavelet._utils._torch.autograd import gradient_hooks
 from wavelet._utils._torch.modules import hook_tables
 from wavelet.devices import local, parts_of
 from wavelet.engine.asynchronous.hidden_state import plain_values
-from wavelet.waves.buffers_and_attributes import Attributes, BufferSlots, write
-from wavelet.waves.compiling import compile_as, compiled_forward, refuse_graphs
+from wavelet.model.buffers_and_attributes import Attributes, BufferSlots, write
+from wavelet.model.compiling import compile_as, compiled_forward, refuse_graphs
 
 _GENERATORS = (torch.Generator, random.Random, numpy.random.Generator, numpy.random.RandomState)
 _ADVICE = "pass replicate=, a function that builds a fresh model of the same structure"

@@ -31,13 +31,13 @@ from wavelet.engine.asynchronous.validation import needs_plain_forwards
 from wavelet.engine.asynchronous.wave import Wave, WaveGroup
 from wavelet.engine.common.options import Options
 from wavelet.engine.optimizers import together
-from wavelet.engine.synchronous.attempts.shares import GradientRequest, Shares
-from wavelet.engine.synchronous.context import BatchContext
-from wavelet.engine.synchronous.model import Model
-from wavelet.engine.synchronous.ranks.peers import Peers
-from wavelet.engine.synchronous.runner import Runner
+from wavelet.engine.runner.attempts.shares import GradientRequest, Shares
+from wavelet.engine.runner.context import BatchContext
+from wavelet.engine.runner.model import Model
+from wavelet.engine.runner.ranks.peers import Peers
+from wavelet.engine.runner.runner import Runner
 from wavelet.exchange import Alone
-from wavelet.waves.microbatches.split import TOO_SMALL
+from wavelet.optimizations.microbatches.split import TOO_SMALL
 from wavelet.waves.schedules import Schedule
 from wavelet.waves.schedules.schedule import WHOLE_BY_OPTIONS
 

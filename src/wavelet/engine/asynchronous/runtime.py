@@ -15,6 +15,7 @@ from wavelet._utils._torch.draws import noticing_other_threads
 from wavelet._utils._torch.modules import BatchNorm
 from wavelet._utils.fabric import check_fabric
 from wavelet._utils.text.warnings import ScheduleWarning, warn
+from wavelet.batch.samples import Part
 from wavelet.devices.device import RandomState
 from wavelet.engine.asynchronous import validation
 from wavelet.engine.asynchronous.describing import IN_TURN, describe
@@ -34,9 +35,8 @@ from wavelet.engine.common.runtime import Runtime
 from wavelet.engine.common.state import check_state, common_state, load_common, on_device, waves_of
 from wavelet.engine.common.step import Step
 from wavelet.engine.optimizers import HyperParameters
-from wavelet.engine.synchronous.runner import Runner
+from wavelet.engine.runner.runner import Runner
 from wavelet.exchange import Alone, Share
-from wavelet.waves.batch.samples import Part
 from wavelet.waves.memory import NewPath
 from wavelet.waves.memory.plan import Plan
 from wavelet.waves.progress_events import Event

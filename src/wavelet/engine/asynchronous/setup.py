@@ -28,7 +28,7 @@ from wavelet.engine.optimizers import LossScale
 from wavelet.exchange import Exchange, ExchangeRuntime, Setting, Share
 from wavelet.exchange.sync.rows import embeddings_of
 from wavelet.exchange.transport.fsdp import is_sharded
-from wavelet.waves.buffers_and_attributes import BufferSlots
+from wavelet.model.buffers_and_attributes import BufferSlots
 
 _MIN_FUSED_ELEMENTS = 2**20
 """The smallest model whose updates are fused.

@@ -20,6 +20,8 @@ from wavelet._utils._torch.compiler import eager
 from wavelet._utils._torch.modules import BatchNorm
 from wavelet._utils._torch.tensors import TorchDispatchMode, schema_of
 from wavelet._utils.text.warnings import ScheduleWarning, warn
+from wavelet.batch.samples import Part, Samples
+from wavelet.decisions.refusal import Mismatch
 from wavelet.devices import Device, move, tensors_in
 from wavelet.devices.device import RandomState, autocasting
 from wavelet.engine.asynchronous.counts import Counts, find_counts
@@ -28,13 +30,11 @@ from wavelet.engine.asynchronous.replica import Replica, make_replicas
 from wavelet.engine.common.options import Options
 from wavelet.engine.common.tool import Words
 from wavelet.exchange.transport.fsdp import is_sharded
-from wavelet.waves.batch.samples import Part, Samples
-from wavelet.waves.checks.probe import GRADIENT
-from wavelet.waves.checks.rounding import MeasuredRounding, OtherRounding, within
-from wavelet.waves.compiling import is_compiled
-from wavelet.waves.loss import num_targets, split_result
-from wavelet.waves.microbatches.merging import joined
-from wavelet.waves.refusal import Mismatch
+from wavelet.model.compiling import is_compiled
+from wavelet.model.loss import num_targets, split_result
+from wavelet.optimizations.microbatches.merging import joined
+from wavelet.safety.checks.probe import GRADIENT
+from wavelet.safety.checks.rounding import MeasuredRounding, OtherRounding, within
 
 SAMPLES_TO_TRY = 32
 LEAST_WITH_NOISE = 10

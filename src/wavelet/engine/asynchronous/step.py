@@ -13,7 +13,7 @@ from wavelet.devices import HostValue
 from wavelet.engine.asynchronous.hook_lock import HookLock
 from wavelet.engine.asynchronous.wave import WaveTask
 from wavelet.engine.common.step import LostBatchError, Step
-from wavelet.waves.microbatches.merging import joined
+from wavelet.optimizations.microbatches.merging import joined
 from wavelet.waves.turns import Turns
 
 

@@ -24,7 +24,7 @@ from wavelet.engine.asynchronous.rules.rule import UpdateRule
 from wavelet.engine.common.guarded import Guard
 from wavelet.engine.optimizers import HyperParameters, changed_entries, members, read_hyper_parameters
 from wavelet.exchange.transport.fsdp import is_sharded, reshard
-from wavelet.waves.buffers_and_attributes import Attributes, BufferSlots, Values, cloned, fits
+from wavelet.model.buffers_and_attributes import Attributes, BufferSlots, Values, cloned, fits
 
 
 class UserState:

@@ -22,8 +22,8 @@ from wavelet.engine.common.options import Options
 from wavelet.engine.common.validation import check_all_optimized, check_inside_model, needs_closure
 from wavelet.engine.optimizers import members
 from wavelet.exchange.transport.fsdp import is_sharded
-from wavelet.waves.compiling import is_compiled
-from wavelet.waves.graph import Graph
+from wavelet.model.compiling import is_compiled
+from wavelet.model.graph import Graph
 
 
 def check_optimizer_copies(optimizer: Optimizer, model: nn.Module) -> None:

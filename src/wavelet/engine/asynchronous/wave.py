@@ -19,7 +19,7 @@ from wavelet.engine.asynchronous.replica import Replica
 from wavelet.engine.asynchronous.rules.rule import UpdateRule
 from wavelet.engine.optimizers import HyperParameters
 from wavelet.exchange import Share
-from wavelet.waves.compiling import is_compiled
+from wavelet.model.compiling import is_compiled
 from wavelet.waves.progress_events import Watcher
 from wavelet.waves.turns import NoProgressError, Stopped
 

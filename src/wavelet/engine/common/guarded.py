@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from wavelet._utils._torch.tensors import without_subclass_overrides
-from wavelet.waves.module_contents import Withheld
+from wavelet.model.module_contents import Withheld
 
 _DATA_ATTRIBUTES = frozenset({"data", "T", "mT", "H", "mH", "real", "imag"})
 """The attributes of a tensor that expose its elements; all others are metadata."""

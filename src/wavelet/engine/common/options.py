@@ -13,7 +13,7 @@ from wavelet.engine.common.tool import Tool, Words, tool_of
 from wavelet.engine.common.validation import check_count
 from wavelet.engine.optimizers import UpdateSettings
 from wavelet.exchange import Choice
-from wavelet.waves.kernels.registry import KERNELS
+from wavelet.optimizations.kernels.registry import KERNELS
 
 if TYPE_CHECKING:
     from wavelet.waves.memory.request import Request

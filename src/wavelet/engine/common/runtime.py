@@ -21,7 +21,7 @@ from wavelet.waves.progress_events import Event
 from wavelet.waves.schedules import Schedule
 
 if TYPE_CHECKING:
-    from wavelet.waves.checks.rehearsal import CheckClock
+    from wavelet.safety.state.rehearsal import CheckClock
     from wavelet.waves.memory.plan import Plan
 
 _Self = TypeVar("_Self", bound="Runtime")

@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from wavelet.waves.checks.user_code import WrappedLoss
+from wavelet.safety.state.user_code import WrappedLoss
 
 
 @dataclass(frozen=True)

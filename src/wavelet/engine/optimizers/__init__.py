@@ -1,4 +1,7 @@
-"""Optimizer utilities for both runtimes: hyperparameters, loss scaling, saved state and lists of optimizers."""
+"""Works with the user's optimizers for all drivers: the step, clipping, loss scaling and saved state.
+
+Support for an unusual optimizer belongs here. Read `optimizer_step.py` first.
+"""
 
 from __future__ import annotations
 

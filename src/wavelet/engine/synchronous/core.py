@@ -20,17 +20,17 @@ from wavelet.engine.common.options import Options
 from wavelet.engine.common.runtime import OneCall
 from wavelet.engine.common.step import FinishedStep, Step
 from wavelet.engine.common.validation import check_inside_model
-from wavelet.engine.synchronous.attempts.shares import Shares
-from wavelet.engine.synchronous.context import BatchContext
-from wavelet.engine.synchronous.model import Model
-from wavelet.engine.synchronous.ranks.correction import DdpPeers
-from wavelet.engine.synchronous.ranks.peers import Peers
-from wavelet.engine.synchronous.runner import Runner
-from wavelet.engine.synchronous.update import optimizer_step
+from wavelet.engine.optimizers import optimizer_step
+from wavelet.engine.runner.attempts.shares import Shares
+from wavelet.engine.runner.context import BatchContext
+from wavelet.engine.runner.model import Model
+from wavelet.engine.runner.ranks.correction import DdpPeers
+from wavelet.engine.runner.ranks.peers import Peers
+from wavelet.engine.runner.runner import Runner
 from wavelet.engine.synchronous.update.updater import Updater
 from wavelet.exchange import ExchangeError
+from wavelet.optimizations.skipping.masks import takes_mask
 from wavelet.waves.schedules import Schedule
-from wavelet.waves.skipping.masks import takes_mask
 from wavelet.waves.turns import NoProgressError
 
 if TYPE_CHECKING:

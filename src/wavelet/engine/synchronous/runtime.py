@@ -15,12 +15,12 @@ from wavelet.engine.common.options import Options
 from wavelet.engine.common.runtime import Runtime
 from wavelet.engine.common.state import check_state, common_state, load_common, on_device
 from wavelet.engine.common.step import Step
+from wavelet.engine.runner.choosing.chooser import Chooser
+from wavelet.engine.runner.runner import Runner
 from wavelet.engine.synchronous import saving
-from wavelet.engine.synchronous.choosing.chooser import Chooser
 from wavelet.engine.synchronous.core import EngineCore
 from wavelet.engine.synchronous.overlap.many import ManyBatches
 from wavelet.engine.synchronous.overlap.overlapper import Overlapper
-from wavelet.engine.synchronous.runner import Runner
 from wavelet.engine.synchronous.update.backwards import BackwardCalls
 from wavelet.engine.synchronous.update.steps import StepCalls
 from wavelet.waves.progress_events import Event

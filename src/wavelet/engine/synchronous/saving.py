@@ -15,7 +15,7 @@ from wavelet.devices.gradients import multiply_
 from wavelet.engine.common.state import map_state
 from wavelet.engine.optimizers import LossScale, changed_entries, kind, members
 from wavelet.engine.optimizers.optimizer_state import check_optimizer_state, load_optimizer_state, spread_as
-from wavelet.engine.synchronous.model import Model
+from wavelet.engine.runner.model import Model
 
 
 def save(model: Model, optimizer: Optimizer, scale: LossScale | None) -> dict[str, Any]:

@@ -1,1 +1,4 @@
-"""Defines the settings and arithmetic of each published method, independently of the transport."""
+"""The settings and the arithmetic of each synchronization method, such as local SGD or DiLoCo.
+
+Each method has a file here, and is independent of the transport. Read `strategy.py` first.
+"""

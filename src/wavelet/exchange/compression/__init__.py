@@ -1,1 +1,4 @@
-"""Provides lossy encodings of gradients and weight changes. Nothing here communicates."""
+"""Provides lossy encodings of gradients and weight changes. Nothing here communicates.
+
+A new quantization or sparsification belongs here. Read `codecs.py` first.
+"""

@@ -22,9 +22,9 @@ from wavelet.engine.common.tool import Tool, ToolLoss, Words
 from wavelet.integrations.gradient import RecordedBatch
 from wavelet.integrations.recording import Recording
 from wavelet.integrations.tools import refuse_asynchronous, replaced
-from wavelet.waves.checks.reach import Reach
-from wavelet.waves.checks.user_code import UserCode
-from wavelet.waves.module_tree import ModuleTree
+from wavelet.model.module_tree import ModuleTree
+from wavelet.safety.state.reach import Reach
+from wavelet.safety.state.user_code import UserCode
 
 
 class AsynchronousLoop(Tool):

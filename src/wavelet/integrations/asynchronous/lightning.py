@@ -24,7 +24,7 @@ from wavelet.integrations.gradient import RecordedBatch
 from wavelet.integrations.lightning_steps import may_read_gradients, recording_logs, user_code
 from wavelet.integrations.recording import Recording
 from wavelet.integrations.tools import is_check_copy, refuse_asynchronous
-from wavelet.waves.loss import detached
+from wavelet.model.loss import detached
 
 
 class AsynchronousLightningSteps(Tool):

@@ -25,8 +25,8 @@ from wavelet.integrations.gradient import RecordedBatch
 from wavelet.integrations.recording import Recording
 from wavelet.integrations.tools import has_gradients, is_check_copy, last_norm, refuse_asynchronous, replaced, rule_of
 from wavelet.integrations.trainer_steps import is_defined_in, is_original, recording_logs, user_code
-from wavelet.waves.checks.user_code import UserCode
-from wavelet.waves.loss import num_targets
+from wavelet.model.loss import num_targets
+from wavelet.safety.state.user_code import UserCode
 
 _OWN_BACKWARD = (
     "an asynchronous rule does not support a training_step that runs a backward of its own: move its code into "

@@ -23,15 +23,15 @@ from torch.optim import Optimizer
 from wavelet.devices import move, num_samples
 from wavelet.devices.device import autocasting
 from wavelet.engine.autotune import copies, untouched
+from wavelet.engine.optimizers import optimizer_step
 from wavelet.engine.synchronous.runtime import SynchronousRuntime
-from wavelet.engine.synchronous.update import optimizer_step
 from wavelet.engine.wavelet import Wavelet
 from wavelet.exchange import Alone
 from wavelet.exchange.sync.rows import embeddings_of
+from wavelet.model.graph import Graph
+from wavelet.model.loss import split_result
 from wavelet.planning.simulation.layers import Layers
 from wavelet.planning.simulation.workload import UsedRows, Workload
-from wavelet.waves.graph import Graph
-from wavelet.waves.loss import split_result
 from wavelet.waves.schedules import Schedule
 from wavelet.waves.weight_gradients import WeightGradient, find_weight_gradients
 

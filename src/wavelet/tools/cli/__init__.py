@@ -1,1 +1,4 @@
-"""The `wavelet` command line, with one module per command and the helpers that they share."""
+"""The `wavelet` command line, with one module per command and the helpers that they share.
+
+A new command or flag belongs here. Read `app.py` first.
+"""

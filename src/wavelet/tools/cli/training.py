@@ -21,6 +21,8 @@ from wavelet.jobs.loops import Loop, WavesLoop, drive, warmup_batches
 from wavelet.jobs.metrics import Metrics, Validator
 from wavelet.jobs.position import LoaderPosition
 from wavelet.jobs.pretrained import PretrainedJob
+from wavelet.optimizations.kernels.registry import KERNELS
+from wavelet.optimizations.ledger import DROPOUT
 from wavelet.tools.cli.ranks import all_began_alike, is_first, noted, num_ranks
 from wavelet.tools.cli.saving import Saver
 from wavelet.tools.cli.signals import StopSignal, Terminated
@@ -29,8 +31,6 @@ from wavelet.tools.report.machine import peak_resident_bytes
 from wavelet.tools.report.phase_log import PhaseLog, Stopwatch
 from wavelet.tools.report.progress import Bar, LossLog, measuring
 from wavelet.tools.report.timeline import TimelineSpan, measured_spans
-from wavelet.waves.kernels.registry import KERNELS
-from wavelet.waves.ledger import DROPOUT
 from wavelet.waves.memory.plan import Plan
 from wavelet.waves.schedules import Schedule
 

@@ -1,4 +1,7 @@
-"""Memory profiling and planning under a budget."""
+"""Profiles a step's memory, and plans where a forward must wait so that the waves keep a budget.
+
+`wavelet.Profile` and `wavelet.Plan` are defined here. Read `plan.py` first.
+"""
 
 from typing import TYPE_CHECKING
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import torch
 
 from wavelet._utils.text.quantities import quantity
-from wavelet.waves.memory.available import available_bytes
+from wavelet.devices.available_memory import available_bytes
 
 _UNITS = {"B": 1, "KB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12} | {
     "KIB": 2**10,

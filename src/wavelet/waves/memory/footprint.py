@@ -19,7 +19,7 @@ from typing import Any
 
 from torch import nn
 
-from wavelet.waves.memory.profile import Shapes
+from wavelet.batch.shapes import Shapes
 from wavelet.waves.memory.recorders import BlockBytes, BlockSeconds
 
 _SIMILAR = 1.3

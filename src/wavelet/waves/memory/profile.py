@@ -5,8 +5,7 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 import math
-import operator
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -15,8 +14,7 @@ from torch import Tensor, nn
 
 from wavelet._utils.formats.versions import NewerFormatError, upgrade_document, versioned
 from wavelet._utils.text.tables import Table, as_text, significant
-from wavelet.devices import tensors_in
-from wavelet.devices.batches import is_array_of_numbers
+from wavelet.batch.shapes import Shapes
 from wavelet.waves.memory.recorders import BlockBytes, BlockSeconds
 
 
@@ -51,9 +49,6 @@ def check_numbers(names: Mapping[str, object], *, least: float = 0) -> None:
 def _reason(error: Exception) -> str:
     """Return the message of one of our own checks, or a generic one for Python's unhelpful conversion errors."""
     return str(error) if isinstance(error, ValueError) and str(error).startswith(("'", "its ")) else "a field is broken"
-
-
-Shapes = tuple[tuple[int, ...], ...]
 
 
 class Contention(NamedTuple):
@@ -221,56 +216,6 @@ def model_print(model: nn.Module) -> str:
         *(f"{name}: {tuple(tensor.shape)} {tensor.dtype}" for name, tensor in tensors),
     ]
     return hashlib.sha256("\n".join(outline).encode()).hexdigest()[:16]
-
-
-def shapes_in(batch: Any) -> Shapes:
-    """Return the shapes of the tensors in a batch, in a fixed order.
-
-    A batch without token ids may be tokenized or padded by the loss. Its arrays and lists of texts then count too.
-    """
-    tensors = list(tensors_in(batch))
-    shapes = tuple(tuple(tensor.shape) for tensor in tensors)
-    has_ids = any(tensor.dim() > 1 and not tensor.is_floating_point() for tensor in tensors)
-    return shapes if has_ids else (*shapes, *_other_shapes(batch))
-
-
-def _other_shapes(value: Any) -> Iterator[tuple[int, ...]]:
-    """Yield each array's shape, and (count, longest length) for each list of strings or of token id lists."""
-    if is_array_of_numbers(value):
-        yield value.shape
-        return
-    if isinstance(value, Mapping):
-        items = list(value.values())
-    elif isinstance(value, (list, tuple)):
-        items = list(value)
-        lengths = list(map(_text_length, items))
-        if any(lengths):
-            yield len(items), max(lengths)
-            return
-    else:
-        items = [getattr(value, name, None) for name in getattr(value, "__dataclass_fields__", ())]
-    for item in items:
-        yield from _other_shapes(item)
-
-
-def _text_length(sample: Any) -> int:
-    """Return the bytes of a text, which bound its tokens, or the number of its token ids; 0 for anything else."""
-    if isinstance(sample, str):
-        return len(sample.encode(errors="replace"))
-    is_ids = isinstance(sample, list) and bool(sample) and type(sample[0]) is int
-    return len(sample) if is_ids else 0
-
-
-def fits(shapes: Shapes, measured: Iterable[Shapes]) -> bool:
-    """Return whether some measured batch is at least as large as ``shapes`` in every dimension."""
-    return any(
-        len(shapes) == len(others)
-        and all(
-            len(shape) == len(other) and all(map(operator.le, shape, other))
-            for shape, other in zip(shapes, others, strict=True)
-        )
-        for others in measured
-    )
 
 
 def profile_text(profile: Profile) -> str:

@@ -24,11 +24,10 @@ from torch.nn import functional as F
 
 from wavelet._utils._torch.interception import without_modes
 from wavelet._utils._torch.tensors import is_operator, mutable_arguments, version_of
+from wavelet.decisions.refusal import OWN_BACKWARD, Code, Feature, Refusal, Refused
 from wavelet.devices.host import Alarms
-from wavelet.waves.checks.sandbox import OWN_BACKWARD
-from wavelet.waves.graph import SavedByNode
-from wavelet.waves.operator_observer import has_own_storage, is_write, written_by
-from wavelet.waves.refusal import Code, Feature, Refusal, Refused
+from wavelet.model.graph import SavedByNode
+from wavelet.model.writes import has_own_storage, is_write, written_by
 
 _WRITES = Refusal(Code.WRITES_IN_PLACE, "the forward writes to a tensor that the previous batch's backward reads")
 _USES_GRADIENT = Refusal(Code.CHANGES_STATE, "the loss uses a tensor's .grad")

@@ -20,8 +20,8 @@ from wavelet._utils._torch.autograd import next_node_number
 from wavelet._utils._torch.interception import without_modes
 from wavelet._utils._torch.tensors import storage_id
 from wavelet.devices.streams import Streams
+from wavelet.model.graph import SavedByNode
 from wavelet.waves.executor import use_threads
-from wavelet.waves.graph import SavedByNode
 from wavelet.waves.progress_events import Watcher
 from wavelet.waves.turns import Stopped, Turns
 

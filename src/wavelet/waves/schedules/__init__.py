@@ -1,4 +1,7 @@
-"""Schedules as data: which forward or backward runs where, with how many threads, and after what."""
+"""Schedules as data: which forward or backward runs where, with how many threads, and after what.
+
+A new schedule is a function in `builders`. Read `schedule.py` first.
+"""
 
 from wavelet.waves.schedules.builders import (
     inside_modules,

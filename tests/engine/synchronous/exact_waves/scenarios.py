@@ -19,7 +19,7 @@ from tests.support.texts import Text, classify, logits, schedule_as_large, texts
 from wavelet.exchange import AllReduce
 from wavelet.exchange.sync import halves, rows
 from wavelet.exchange.transport.transfer import Transfer
-from wavelet.waves.module_contents import Withheld
+from wavelet.model.module_contents import Withheld
 
 NUM_UPDATES = 6
 ODD_STEP = 3

@@ -9,8 +9,8 @@ from torch import nn
 import wavelet
 from tests.support.texts import assert_close, gradients
 from wavelet.devices.allocator import MemoryReuse, pool_stats, reset_peak
+from wavelet.model.graph import Graph
 from wavelet.waves.backward import Accumulation, Backward
-from wavelet.waves.graph import Graph
 from wavelet.waves.overlap.valley import Gates
 from wavelet.waves.turns import Turns
 from wavelet.waves.weight_gradients import continues_product

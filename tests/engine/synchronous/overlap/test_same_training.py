@@ -10,7 +10,7 @@ from torch import nn
 import wavelet
 from tests.support.logs import Log
 from tests.support.texts import Text, assert_close, gradients, next_token, texts
-from wavelet.waves.batch import cost
+from wavelet.batch import cost
 
 from .cases import PLAIN_KERNELS, assert_same_buffers, classify, cnn, compare, contrast, images, overlaps, update_of
 

@@ -15,10 +15,10 @@ from tests.emulated_cuda.worker import on_cuda
 from tests.support import on_gpu
 from tests.support.texts import assert_close, gradients
 from wavelet.devices.cuda import TwoStreams
-from wavelet.engine.synchronous.audit import runs
+from wavelet.engine.runner.audit import runs
 from wavelet.engine.synchronous.overlap import overlapper
+from wavelet.safety.checks.probe import TOLERANCE_IN_16_BITS
 from wavelet.tools.bench.paper import measuring
-from wavelet.waves.checks.probe import TOLERANCE_IN_16_BITS
 
 from .cases import assert_same_buffers, classify, cnn, update_of
 

@@ -11,8 +11,9 @@ from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 
 import wavelet
-from tests.engine.synchronous.attempts.test_undoing import needs_labels, partly_labelled
+from tests.engine.runner.attempts.test_undoing import needs_labels, partly_labelled
 from tests.exchange.ranks import run, run_all
+from tests.optimizations.microbatches.test_every_batch import distance_over_padding
 from tests.support.models import assert_same, trained_weights
 from tests.support.texts import (
     Text,
@@ -25,12 +26,11 @@ from tests.support.texts import (
     schedule_as_large,
     texts,
 )
-from tests.waves.microbatches.test_every_batch import distance_over_padding
 from tests.waves.test_executor import failing
+from wavelet.batch import cost
 from wavelet.exchange.sync import rows
 from wavelet.exchange.sync.ordered import OrderedAllReduce
 from wavelet.waves import schedules
-from wavelet.waves.batch import cost
 
 pytestmark = pytest.mark.distributed
 STEPS = 4

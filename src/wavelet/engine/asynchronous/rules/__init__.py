@@ -1,4 +1,7 @@
-"""The arithmetic of the asynchronous update rules."""
+"""The arithmetic of the asynchronous update rules.
+
+A new value of ``update=`` gets a file here, and a row in `waves.update_rules`. Read `rule.py` first.
+"""
 
 from wavelet.engine.asynchronous.rules.delayed import Delayed
 from wavelet.engine.asynchronous.rules.neighbour import Neighbour

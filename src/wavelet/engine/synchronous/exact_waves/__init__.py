@@ -7,4 +7,6 @@
 
 A step returns once it has started the all-gather. Each bucket of weights is updated just before its first use, so the
 training is the plain loop's.
+
+Read `pending.py` first.
 """

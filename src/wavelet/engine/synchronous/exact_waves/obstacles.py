@@ -14,7 +14,7 @@ from wavelet._utils._torch.tensors import is_only_user_of_storage, is_plain_memo
 from wavelet.engine.common.forward_overlap import turned_off
 from wavelet.engine.common.options import Options
 from wavelet.engine.optimizers import members
-from wavelet.engine.synchronous.model import Model
+from wavelet.engine.runner.model import Model
 from wavelet.waves.schedules import Optimization
 
 _NAMES = "SGD Adam AdamW Adamax NAdam RAdam Adagrad Adadelta Adafactor RMSprop Rprop ASGD Muon".split()  # noqa: SIM905

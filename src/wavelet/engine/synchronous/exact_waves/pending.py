@@ -28,7 +28,7 @@ from wavelet.engine.common.fork import quiet_before_fork
 from wavelet.engine.common.guarded import Guard
 from wavelet.engine.synchronous.exact_waves.partial_step import PartialStep
 from wavelet.exchange.transport.transfer import Transfer
-from wavelet.waves.drains import draining
+from wavelet.safety.state.drains import draining
 
 
 class _Part(NamedTuple):

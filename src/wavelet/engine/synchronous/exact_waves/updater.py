@@ -15,11 +15,11 @@ from wavelet._utils.interrupts import interrupts_later
 from wavelet.devices.gradients import all_finite, divide_, multiply_
 from wavelet.engine.common.forward_overlap import OVERLAPPING, turned_off
 from wavelet.engine.common.options import Options
+from wavelet.engine.optimizers import optimizer_step
+from wavelet.engine.runner.model import Model
 from wavelet.engine.synchronous.exact_waves.obstacles import obstacle_to_deferring
 from wavelet.engine.synchronous.exact_waves.partial_step import partial_steps
-from wavelet.engine.synchronous.model import Model
 from wavelet.engine.synchronous.ranks.rank_sync import RankSync
-from wavelet.engine.synchronous.update import optimizer_step
 from wavelet.engine.synchronous.update.updater import Updater
 from wavelet.exchange import Exchange, ExchangeError
 from wavelet.exchange.sync.halves import AllReduceInHalves, ScatteredSum

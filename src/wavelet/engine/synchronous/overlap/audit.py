@@ -12,20 +12,20 @@ from dataclasses import replace
 
 from torch import Tensor
 
+from wavelet.batch.cost import Cost
+from wavelet.decisions.refusal import Code, Feature, Refused, Scope
 from wavelet.devices import Device, move
 from wavelet.devices.streams import Streams
-from wavelet.engine.synchronous.attempts.attempt import Workspace
-from wavelet.engine.synchronous.attempts.shares import GradientRequest
-from wavelet.engine.synchronous.audit.outcome import BatchOutcome, differences, kept
-from wavelet.engine.synchronous.audit.runs import buffers_of, projection_of, traceless
-from wavelet.engine.synchronous.context import BatchContext
-from wavelet.engine.synchronous.features.interface import Rerun
-from wavelet.engine.synchronous.loss import run_loss
+from wavelet.engine.runner.attempts.attempt import Workspace
+from wavelet.engine.runner.attempts.shares import GradientRequest
+from wavelet.engine.runner.audit.outcome import BatchOutcome, differences, kept
+from wavelet.engine.runner.audit.runs import buffers_of, projection_of, traceless
+from wavelet.engine.runner.context import BatchContext
+from wavelet.engine.runner.features.interface import Rerun
+from wavelet.engine.runner.loss import run_loss
+from wavelet.engine.runner.ranks.correction import LocalPeers
 from wavelet.engine.synchronous.overlap.batches import ChosenBatch, OverlappedBatches
-from wavelet.engine.synchronous.ranks.correction import LocalPeers
-from wavelet.waves.batch.cost import Cost
-from wavelet.waves.checks.sandbox import DroppedActivations
-from wavelet.waves.refusal import Code, Feature, Refused, Scope
+from wavelet.safety.checks.sandbox import DroppedActivations
 from wavelet.waves.schedules import Schedule
 
 

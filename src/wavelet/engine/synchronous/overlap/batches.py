@@ -16,25 +16,25 @@ import torch
 from torch import Tensor
 
 from wavelet._utils._torch.autograd import clear_cached_weights
+from wavelet.decisions.refusal import Code, Feature, Refusal, Refused
 from wavelet.devices.host import Alarms
 from wavelet.devices.streams import Streams
-from wavelet.engine.synchronous.attempts.attempt import Attempt, Workspace
-from wavelet.engine.synchronous.attempts.rollback import EarlierGradients
-from wavelet.engine.synchronous.attempts.shares import GradientRequest
-from wavelet.engine.synchronous.choosing.choice import BatchChoice
-from wavelet.engine.synchronous.features.interface import FinishedForward, PlannedFeature
-from wavelet.engine.synchronous.ranks.peers import Peers
+from wavelet.engine.runner.attempts.attempt import Attempt, Workspace
+from wavelet.engine.runner.attempts.forward_verification import ForwardVerification
+from wavelet.engine.runner.attempts.rollback import EarlierGradients
+from wavelet.engine.runner.attempts.shares import GradientRequest
+from wavelet.engine.runner.choosing.choice import BatchChoice
+from wavelet.engine.runner.features.interface import FinishedForward, PlannedFeature
+from wavelet.engine.runner.ranks.peers import Peers
+from wavelet.model.graph import saved_by_nodes
+from wavelet.optimizations.microbatches.microbatch import Result
+from wavelet.optimizations.microbatches.retry import drop_frames
+from wavelet.safety.checks.probe import reaches_back
 from wavelet.waves import schedules
-from wavelet.waves.checks.probe import reaches_back
 from wavelet.waves.executor import Forwarded
-from wavelet.waves.graph import saved_by_nodes
-from wavelet.waves.microbatches.forward_verification import ForwardVerification
-from wavelet.waves.microbatches.microbatch import Result
-from wavelet.waves.microbatches.retry import drop_frames
 from wavelet.waves.overlap.hazards import Hazards, storages_of
 from wavelet.waves.overlap.valley import Gates, Valley
 from wavelet.waves.progress_events import Watcher
-from wavelet.waves.refusal import Code, Feature, Refusal, Refused
 from wavelet.waves.schedules import Schedule
 from wavelet.waves.turns import NoProgressError, Turns
 

@@ -8,8 +8,8 @@ from typing import Any
 
 from wavelet._utils._torch.draws import noticing_other_threads
 from wavelet.engine.common.step import Step
-from wavelet.engine.synchronous.attempts.shares import GradientRequest, Shares
-from wavelet.engine.synchronous.context import BatchContext
+from wavelet.engine.runner.attempts.shares import GradientRequest, Shares
+from wavelet.engine.runner.context import BatchContext
 from wavelet.engine.synchronous.core import EngineCore
 from wavelet.engine.synchronous.overlap.overlapper import FIRST_OVERLAPPED, Overlapper, WaitingBatch
 from wavelet.waves.schedules import Schedule

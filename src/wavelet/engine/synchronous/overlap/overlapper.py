@@ -18,29 +18,29 @@ import torch
 from wavelet._utils._torch import self_tests
 from wavelet._utils.phases import Phase
 from wavelet._utils.text.warnings import ScheduleWarning, WaveletWarning, warn
+from wavelet.batch import cost
+from wavelet.batch.cost import Cost
+from wavelet.decisions.faults import fault_report, is_own_fault, raises_faults
+from wavelet.decisions.refusal import Code, Feature, Refusal, Scope, blames_fast_path, refusal_for
+from wavelet.decisions.stored import REFUSAL, ByKind, Key, StoredRecord, arguments_of
 from wavelet.devices import Cpu, Device, make_streams
-from wavelet.engine.synchronous.attempts.shares import GradientRequest, Shares
-from wavelet.engine.synchronous.choosing.choice import MAX_KINDS, BatchChoice
-from wavelet.engine.synchronous.context import BatchContext
-from wavelet.engine.synchronous.effects.signals import HandlersOverdue
-from wavelet.engine.synchronous.loss import arithmetic_of
+from wavelet.engine.runner.attempts.shares import GradientRequest, Shares
+from wavelet.engine.runner.choosing.choice import MAX_KINDS, BatchChoice
+from wavelet.engine.runner.context import BatchContext
+from wavelet.engine.runner.effects.signals import HandlersOverdue
+from wavelet.engine.runner.loss import arithmetic_of
+from wavelet.engine.runner.ranks.peers import Peers
+from wavelet.engine.runner.runner import Runner
 from wavelet.engine.synchronous.overlap.audit import audit_pair, measure_cost
 from wavelet.engine.synchronous.overlap.batches import ChosenBatch, OverlappedBatches
-from wavelet.engine.synchronous.ranks.peers import Peers
-from wavelet.engine.synchronous.runner import Runner
+from wavelet.model.compiling import has_compiled_parts
+from wavelet.model.program import NewProgram
+from wavelet.optimizations.microbatches.retry import Retry, drop_frames
+from wavelet.safety.checks.history import CheckSchedule
+from wavelet.safety.checks.operator_observer import allows_function_mode
+from wavelet.safety.checks.probe import tolerance_on
 from wavelet.waves import schedules
-from wavelet.waves.batch import cost
-from wavelet.waves.batch.cost import Cost
-from wavelet.waves.checks.history import CheckSchedule
-from wavelet.waves.checks.probe import tolerance_on
-from wavelet.waves.compiling import has_compiled_parts
-from wavelet.waves.faults import fault_report, is_own_fault, raises_faults
-from wavelet.waves.microbatches.retry import Retry, drop_frames
-from wavelet.waves.operator_observer import allows_function_mode
-from wavelet.waves.program import NewProgram
-from wavelet.waves.refusal import Code, Feature, Refusal, Scope, blames_fast_path, refusal_for
 from wavelet.waves.schedules import Schedule
-from wavelet.waves.stored import REFUSAL, ByKind, Key, StoredRecord, arguments_of
 from wavelet.waves.turns import NoProgressError
 
 FIRST_OVERLAPPED = 2

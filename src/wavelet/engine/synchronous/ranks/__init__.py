@@ -1,1 +1,5 @@
-"""Distributed training in the synchronous engine: sending gradients, correcting them, and voting under FSDP2."""
+"""Connects the default driver to an exchange, to DDP or to FSDP2.
+
+It sends the gradients of its batches, and lets the ranks vote where each forward communicates.
+Read `rank_sync.py` first.
+"""

@@ -10,10 +10,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from wavelet.engine.synchronous.choosing.choice import BatchChoice
-from wavelet.engine.synchronous.model import Model
-from wavelet.waves.batch.cost import elements_of
-from wavelet.waves.refusal import Code, Refusal, refusal_from_state, refusal_to_state
+from wavelet.batch.cost import elements_of
+from wavelet.decisions.refusal import Code, Refusal, refusal_from_state, refusal_to_state
+from wavelet.engine.runner.choosing.choice import BatchChoice
+from wavelet.engine.runner.model import Model
 
 _TOO_LARGE = Refusal(Code.MORE_MEMORY, "FSDP's gathered weights would take more memory than microbatches save")
 _FIRST_BATCH = Refusal(

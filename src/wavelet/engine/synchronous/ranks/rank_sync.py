@@ -16,9 +16,9 @@ from wavelet._utils.text.warnings import TrainingWarning, warn
 from wavelet.devices.fingerprint import fingerprints
 from wavelet.devices.gradients import Gradients, give_gradients, multiply_, take_gradients
 from wavelet.engine.optimizers import Numbers, changed_entries, read_hyper_parameters
-from wavelet.engine.synchronous.model import Model
-from wavelet.engine.synchronous.ranks.correction import add_gradients
-from wavelet.engine.synchronous.ranks.peers import Peers
+from wavelet.engine.runner.model import Model
+from wavelet.engine.runner.ranks.correction import add_gradients
+from wavelet.engine.runner.ranks.peers import Peers
 from wavelet.exchange import Count, Exchange, ExchangeRuntime, Setting, Share
 from wavelet.exchange.sync.rows import embeddings_of
 from wavelet.waves.turns import Turns

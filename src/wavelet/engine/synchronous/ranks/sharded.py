@@ -24,23 +24,23 @@ import torch
 from torch import Tensor
 
 from wavelet._utils._torch.wrappers import can_gather, kept_gathered, reduce_gathered, reduces_each_backward
+from wavelet.decisions.faults import is_own_fault
+from wavelet.decisions.refusal import Code, Feature, Refusal, Scope
 from wavelet.devices.gradients import Gradients
-from wavelet.engine.synchronous.choosing.choice import MAX_KINDS, BatchChoice
-from wavelet.engine.synchronous.choosing.fast_paths import FastChoice
-from wavelet.engine.synchronous.context import BatchContext
-from wavelet.engine.synchronous.features.rewritten import RewrittenOperators
-from wavelet.engine.synchronous.model import Model
+from wavelet.engine.runner.choosing.choice import MAX_KINDS, BatchChoice
+from wavelet.engine.runner.choosing.fast_paths import FastChoice
+from wavelet.engine.runner.context import BatchContext
+from wavelet.engine.runner.features.rewritten import RewrittenOperators
+from wavelet.engine.runner.model import Model
+from wavelet.engine.runner.ranks.peers import Peers
+from wavelet.engine.runner.runner import Runner
 from wavelet.engine.synchronous.ranks.gathering import Gathering
-from wavelet.engine.synchronous.ranks.peers import Peers
-from wavelet.engine.synchronous.runner import Runner
 from wavelet.exchange.counts import agreed, offer
 from wavelet.exchange.transport.fsdp import sum_over_shards
-from wavelet.waves.faults import is_own_fault
-from wavelet.waves.graph import Graph
+from wavelet.model.graph import Graph
+from wavelet.optimizations.microbatches.retry import Retry
+from wavelet.optimizations.microbatches.split import Split
 from wavelet.waves.memory.plan import BudgetError
-from wavelet.waves.microbatches.retry import Retry
-from wavelet.waves.microbatches.split import Split
-from wavelet.waves.refusal import Code, Feature, Refusal, Scope
 
 _SKIPS = Refusal(Code.COMMUNICATES, "under FSDP a batch that skips tokens stays whole")
 _UNDER_BUDGET = Refusal(Code.COMMUNICATES, "FSDP gathers each unit for the whole batch")

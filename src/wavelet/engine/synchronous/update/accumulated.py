@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any
 from torch import Tensor, nn
 
 from wavelet._utils.text.warnings import TrainingWarning, warn
+from wavelet.batch.rows import Rows
 from wavelet.devices.shards import local, spread
-from wavelet.engine.synchronous.attempts.shares import GradientRequest
-from wavelet.engine.synchronous.choosing.chooser import Chooser
-from wavelet.engine.synchronous.context import BatchContext
+from wavelet.engine.runner.attempts.shares import GradientRequest
+from wavelet.engine.runner.choosing.chooser import Chooser
+from wavelet.engine.runner.context import BatchContext
 from wavelet.exchange import Share
-from wavelet.waves.batch.rows import Rows
 
 if TYPE_CHECKING:
     from wavelet.engine.synchronous.ranks.rank_sync import RankSync

@@ -13,11 +13,10 @@ from torch import Tensor
 
 from wavelet._utils._torch.optimizers import add_step_listener, remove_step_listener
 from wavelet.engine.common.step import Step
-from wavelet.engine.optimizers import members
-from wavelet.engine.synchronous.attempts.shares import GradientRequest
+from wavelet.engine.optimizers import members, optimizer_step
+from wavelet.engine.runner.attempts.shares import GradientRequest
 from wavelet.engine.synchronous.core import EngineCore
 from wavelet.engine.synchronous.overlap.many import ManyBatches
-from wavelet.engine.synchronous.update import optimizer_step
 from wavelet.engine.synchronous.update.lost_gradients import LostGradients
 from wavelet.exchange import Share
 

@@ -15,12 +15,12 @@ from wavelet.engine.common.runtime import Scheduling
 from wavelet.engine.common.step import Step
 from wavelet.engine.common.validation import check_all_optimized, needs_closure
 from wavelet.engine.optimizers import members
-from wavelet.engine.synchronous.attempts.shares import GradientRequest, Shares
-from wavelet.engine.synchronous.context import BatchContext
+from wavelet.engine.runner.attempts.shares import GradientRequest, Shares
+from wavelet.engine.runner.context import BatchContext
 from wavelet.engine.synchronous.core import EngineCore
 from wavelet.engine.synchronous.overlap.many import ManyBatches
 from wavelet.engine.synchronous.update.accumulated import Accumulated, BatchWeight
-from wavelet.engine.synchronous.update.optimizer_step import Closure
+from wavelet.engine.synchronous.update.closure import Closure
 from wavelet.exchange import ExchangeError
 
 

@@ -14,9 +14,9 @@ from wavelet.devices import local
 from wavelet.devices.gradients import all_finite, divide_
 from wavelet.devices.zeros import drop_spare_gradient, recycle_gradient
 from wavelet.engine.common.options import Options
-from wavelet.engine.optimizers import LossScale
-from wavelet.engine.synchronous.model import Model
-from wavelet.engine.synchronous.update import optimizer_step, used_rows
+from wavelet.engine.optimizers import LossScale, optimizer_step
+from wavelet.engine.runner.model import Model
+from wavelet.engine.synchronous.update import used_rows
 from wavelet.exchange import Exchange
 
 if TYPE_CHECKING:

@@ -25,7 +25,7 @@ from wavelet._utils._torch.optimizers import has_observed_step
 from wavelet._utils._torch.tensors import is_plain_memory, storage_id
 from wavelet.devices.zeros import resizable_zeros_like
 from wavelet.engine.optimizers import members
-from wavelet.engine.synchronous.update.optimizer_step import FUSED, is_fused
+from wavelet.engine.optimizers.optimizer_step import FUSED, is_fused
 
 MIN_ELEMENTS = 2**22
 """The smallest eligible table. At this size, finding and updating 5% of the rows takes as long as the dense update."""

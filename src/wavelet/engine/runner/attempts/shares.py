@@ -1,0 +1,130 @@
+"""Weighs the microbatches so that their gradients sum to the batch's scaled gradient, and merges their results.
+
+A backward starts before the later forwards have told their counts. So each microbatch is weighed against an estimate
+of the total, and the sum is corrected once at the end. For example, two microbatches are expected to have equal
+shares, and their losses report 30 and 10 tokens. The first implies a total of 60, so they are weighed by 30/60 and
+10/60, and the correction is 60/40.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from wavelet.decisions.refusal import Code, Refused, Scope
+from wavelet.optimizations.microbatches.merging import merge_outputs
+from wavelet.optimizations.microbatches.microbatch import Result
+from wavelet.optimizations.microbatches.split import Split
+from wavelet.optimizations.microbatches.weighting import count_of, total_of
+
+
+class GradientRequest(NamedTuple):
+    """How the caller wants a batch's gradient to be scaled.
+
+    Args:
+        factor: A function that returns what the gradient is multiplied by, given the ``"weight"`` that the loss
+            function returned for the batch and the number of its cross-entropy's targets. Either may be None. It is
+            called after the last forward.
+        estimate: The expected result of ``factor``. If it is right, no further pass over the gradient is needed.
+        multiplier: A further factor, as a tensor that stays on the GPU.
+        scales_own: Whether the factor also applies to gradients from a backward inside the loss function.
+        counts_targets: Whether ``factor`` needs the number of targets even for a batch that is not split.
+        on_spoiled: A callback for an error that leaves a part of this batch's gradient in ``.grad`` for good.
+        counts_scaled: Whether targets are also counted if the loss is a multiple of a cross-entropy, as they are for a
+            part of a batch.
+    """
+
+    factor: Callable[[float | None, float | None], float]
+    estimate: float
+    multiplier: Tensor | None = None
+    scales_own: bool = False
+    counts_targets: bool = False
+    on_spoiled: Callable[[BaseException], None] | None = None
+    counts_scaled: bool = False
+
+    @classmethod
+    def constant(cls, factor: float, multiplier: Tensor | None = None) -> GradientRequest:
+        """Ask for a factor that is known beforehand."""
+        return cls(lambda *_: factor, factor, multiplier)
+
+
+class Shares:
+    """The results of an attempt's forwards. The attributes are final after the last one.
+
+    Args:
+        split: The attempt's microbatches, with their expected shares of the batch.
+        request: The factor by which the caller wants the gradient multiplied.
+        is_averaged_at_once: Whether the ranks average each microbatch's gradient, which rules out a later correction.
+
+    Attributes:
+        factor: The requested factor of the batch's gradient.
+        correction: The factor that the sum of the microbatches' gradients still lacks.
+        outputs: The merged outputs of the whole batch.
+        results: The result of each forward.
+    """
+
+    def __init__(self, split: Split, request: GradientRequest, *, is_averaged_at_once: bool) -> None:
+        self._split = split
+        self._request = request
+        self._is_averaged_at_once = is_averaged_at_once
+        self.results: list[Result] = []
+        self._weights: list[float | None] = []
+        self._shares: list[float] = []
+        self._expected_total = 0.0
+        self.factor = 0.0
+        self.correction = 1.0
+        self.outputs: Mapping[str, Any] = {}
+
+    def add(self, result: Result, weight: float | None) -> float:
+        """Return the factor of the next microbatch's loss, given the ``"weight"`` that it has returned, if any."""
+        self.results.append(result)
+        self._weights.append(weight)
+        if self._split.is_whole:
+            self.outputs = result.outputs
+            self.factor = self._request.factor(weight, result.reported)
+            return self.factor
+
+        share = self._split.shares[len(self._shares)]
+        if self._is_averaged_at_once:
+            self._shares.append(share)
+            self.outputs = merge_outputs(self.results, None)
+            return share * self._request.factor(None, None)
+
+        count = count_of(result, self._split.weighting) if self._split.weighting else None
+        if count is not None:
+            self._expected_total = self._expected_total or count / (share or 1.0)
+            share = count / self._expected_total if count else 0.0
+        self._shares.append(share)
+        estimate = self._request.estimate or 1.0  # a gradient that was multiplied by zero could not be corrected
+        if len(self._shares) == len(self._split.microbatches):
+            self._finish(estimate)
+        return share * estimate
+
+    def reported(self) -> tuple[float | None, float | None]:
+        """Return the ``"weight"`` and the targets of the whole batch, as the request's ``factor`` gets them."""
+        return total_of(self._weights), total_of([result.reported for result in self.results])
+
+    def has_earlier_share(self) -> bool:
+        """Whether any microbatch before the latest has counted."""
+        return any(self._shares[:-1])
+
+    def loss(self) -> Tensor:
+        """Return the loss of the whole batch."""
+        # Whatever has no share is left out, since a mean over no targets is NaN.
+        pairs = zip(self.results, self._shares, strict=False)
+        terms = [result.loss.reshape(()) * share for result, share in pairs if share]
+        return torch.stack(terms).sum() if terms else self.results[0].loss
+
+    def _finish(self, estimate: float) -> None:
+        verdict = self._split.verdict
+        total = sum(self._shares) if self._split.weighting else 1.0
+        if not total and verdict is not None:  # the plain loop may get NaN, or zero
+            raise Refused(Code.NO_TARGETS, "the batch has no targets", scope=Scope.THIS_BATCH)
+        total = total or 1.0
+        self._shares = [share / total for share in self._shares]
+        self.outputs = merge_outputs(self.results, verdict.evidence.outputs if verdict else None)
+        self.factor = self._request.factor(*self.reported())
+        self.correction = self.factor / (estimate * total)

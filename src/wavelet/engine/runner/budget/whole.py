@@ -1,0 +1,118 @@
+"""Finds the memory of a batch whose loss must see all samples at once, as a contrastive loss must.
+
+Modules of the model, such as an encoder, may still run such a batch in microbatches, which ``is_inside`` turns on.
+
+The loss's memory may grow with the square of the samples, and weights that FSDP gathers do not grow at all. So a batch
+is measured at its own size, unless fewer samples show that it is far below or above the budget. That is cheap, since
+during a measurement those modules return outputs of the right size without computing all of their microbatches.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from torch import nn
+
+from wavelet.batch.rows import Rows
+from wavelet.batch.shapes import fits, shapes_in
+from wavelet.decisions.faults import is_due_to_the_loss
+from wavelet.engine.runner.budget.meter import Meter
+from wavelet.engine.runner.inside.history import ModuleHistory
+from wavelet.engine.runner.inside.modules import InsideModules
+from wavelet.optimizations.skipping.fast_path import FastPath
+from wavelet.waves.memory.footprint import Footprint, peak_of, single_block
+from wavelet.waves.memory.recorders import BlockBytes
+from wavelet.waves.memory.sizing import Search
+
+_FIRST_SIZE = 2
+"""The number of samples in the first measurement. Fewer would not run as microbatches inside the model."""
+_SECOND_SIZE = 4
+"""The number of samples in the second measurement. It stays small, since one measurement cannot be extrapolated."""
+_FAR_ABOVE = 2
+"""If a batch's bound exceeds the room by this factor, its memory is first estimated from fewer samples."""
+_EXCESS = 1.1
+"""A batch whose estimate exceeds the room by at most this factor is still measured."""
+_NEGLIGIBLE = 0.25
+"""The part of the room up to which a loose bound is good enough."""
+
+
+@dataclass
+class WholeBatch:
+    """Bounds the memory of one whole batch, for each choice of recomputed blocks and of modules run as microbatches.
+
+    Args:
+        meter: The meter that makes the measurements.
+        footprints, key: All measurements so far, and the prefix of this batch's keys among them.
+        history: The record of which modules run as microbatches.
+        rows, fast: The batch, and its fast path.
+        make_inside: A function that builds an `InsideModules`, given the bytes available for its microbatches.
+        room: The bytes available for activations.
+    """
+
+    meter: Meter
+    footprints: dict[str, Footprint]
+    key: str
+    history: ModuleHistory
+    rows: Rows
+    fast: FastPath | None
+    make_inside: Callable[[float], InsideModules]
+    room: int
+
+    def bound(self, recomputed: Sequence[nn.Module], *, is_inside: bool) -> BlockBytes:
+        """Return the batch's memory as one block, whose ``saved`` is the most held while a module runs microbatches.
+
+        A peak above the room may be an estimate.
+        """
+        shapes = shapes_in(self.rows.batch)
+        footprint = self._footprint(recomputed, is_inside=is_inside)
+        bound = footprint.bound(shapes)
+        peak = math.inf if bound is None else peak_of(bound)
+        # A bound that was scaled up may be too low here, since the loss's part may grow with the square of the samples.
+        is_covered = fits(shapes, (measured_shapes for measured_shapes, _ in footprint.measured))
+        is_reliable = is_covered or peak <= _NEGLIGIBLE * self.room
+        if bound is not None:
+            if is_reliable and peak <= self.room:
+                return bound
+            if footprint.knows(shapes, exactly=True):
+                return bound
+        if self.room < peak / _FAR_ABOVE:
+            estimate = self._estimate(recomputed, is_inside=is_inside)
+            if estimate > _EXCESS * self.room:
+                return single_block(estimate)
+        block_bytes = self._measure(self.rows.batch, recomputed, is_inside=is_inside)
+        # The footprint is asked for again, since the measurement may have changed which modules run as microbatches.
+        self._footprint(recomputed, is_inside=is_inside).measured.append((shapes, block_bytes))
+        return block_bytes
+
+    def _footprint(self, recomputed: Sequence[nn.Module], *, is_inside: bool) -> Footprint:
+        modules = self.history.checksum() if is_inside else False
+        return self.footprints.setdefault(f"{self.key}/{len(recomputed)}/{modules}", Footprint())
+
+    def _estimate(self, recomputed: Sequence[nn.Module], *, is_inside: bool) -> int:
+        """Extrapolate from ever more samples, until the next size would not fit or is above half the batch."""
+        total = self.rows.size
+        search = Search(_FIRST_SIZE, total)
+        for size in search.sizes():
+            is_near_batch = size == total or size > max(_SECOND_SIZE, total / 2)
+            if is_near_batch or search.extrapolated(size) > self.room:
+                break
+            if size == _FIRST_SIZE:
+                search.limit_next(_SECOND_SIZE)
+            try:
+                block_bytes = self._measure(self.rows.select(list(range(size))), recomputed, is_inside=is_inside)
+                search.note(size, peak_of(block_bytes))
+            except Exception as error:  # a loss that needs whole batches may refuse this size
+                if not is_due_to_the_loss(error):
+                    raise
+        return int(search.extrapolated(total))
+
+    def _measure(self, batch: Any, recomputed: Sequence[nn.Module], *, is_inside: bool) -> BlockBytes:
+        """Measure a batch. Repeat any measurement during which a check ran or a module was refused."""
+        while True:
+            inside = self.make_inside(self.room) if is_inside else None
+            block_bytes = self.meter.measure_whole(batch, recomputed, self.fast, inside)
+            if block_bytes is not None:
+                return block_bytes

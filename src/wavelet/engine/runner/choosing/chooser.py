@@ -1,0 +1,542 @@
+"""Chooses the features of each batch: its microbatches, its fast path, any of `FEATURES`, and its waves.
+
+The decisions come in that order, and each may run a check. None reads a clock: they follow from the model, the batch
+and the number of threads. For example, MiniLM with two threads keeps a batch of shape (32, 48) whole, and skips its
+padding. A batch of shape (8, 512) also gets four trimmed microbatches in tick-tock, which halve its activations.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+import torch
+
+from wavelet._utils._torch import self_tests
+from wavelet._utils.text.warnings import ScheduleWarning, warn
+from wavelet.batch import cost
+from wavelet.batch.cost import elements_of
+from wavelet.batch.rows import Rows
+from wavelet.decisions.refusal import Code, Feature, Refusal
+from wavelet.decisions.stored import ByKind
+from wavelet.devices import Cpu, Device
+from wavelet.engine.common.options import Options
+from wavelet.engine.runner.choosing.choice import MAX_KINDS, BatchChoice, Shortcuts
+from wavelet.engine.runner.choosing.fast_paths import FastChoice, FastPaths, is_lasting
+from wavelet.engine.runner.choosing.precision_advice import PrecisionAdvice
+from wavelet.engine.runner.context import BatchContext
+from wavelet.engine.runner.effects.guard import guard_of
+from wavelet.engine.runner.features.interface import AttemptFeature, SecondWave
+from wavelet.engine.runner.features.microbatches import Microbatches
+from wavelet.engine.runner.features.rewritten import RewrittenOperators
+from wavelet.engine.runner.loss import arithmetic_of, is_autocast, precision_of_checks
+from wavelet.engine.runner.model import Model
+from wavelet.exchange.counts import REPORTED
+from wavelet.optimizations.microbatches import weighting
+from wavelet.optimizations.microbatches.check_runs import CheckLimit
+from wavelet.optimizations.microbatches.retry import Retry
+from wavelet.optimizations.microbatches.split import TOO_SMALL, Split, SplitRequest
+from wavelet.optimizations.microbatches.splitter import Splitter
+from wavelet.optimizations.microbatches.verdict import Verdict
+from wavelet.optimizations.skipping.fast_path import FastPath
+from wavelet.optimizations.skipping.verdict import SkipVerdict
+from wavelet.safety.state.loss_state import iterator_reached_by
+from wavelet.safety.state.module_changes import CALLS_DDP
+from wavelet.waves import schedules
+from wavelet.waves.schedules import Schedule
+from wavelet.waves.schedules.builders import Tail
+from wavelet.waves.schedules.schedule import WHOLE_BY_OPTIONS
+
+FEATURES: list[type[AttemptFeature]] = []
+"""The extension point for further features: a class that is listed here decides in its ``choose`` whether it applies.
+
+The list is empty, since the built-in features depend on each other, and so the `Chooser` decides on them itself.
+"""
+_EXPLAINED = Feature.SPLIT, Feature.TRIM, Feature.SECOND_WAVE, Feature.TOKENS
+"""The features whose absence a choice's reason explains already."""
+
+_NOT_WANTED = Refusal(Code.NOT_WANTED, WHOLE_BY_OPTIONS)
+_ON_GPU = Refusal(Code.SLOWER_ON_GPU, "a GPU keeps batches whole, so that its kernels stay large")
+_CASTS = Refusal(
+    Code.MORE_MEMORY, "under DDP and autocast each microbatch would hold its own 16-bit copy of the weights"
+)
+_JOINED = Refusal(
+    Code.COMMUNICATES, "DistributedDataParallel communicates during the backward, which would hold all microbatches"
+)
+_COMPILED = Refusal(Code.COMPILED, "the model is compiled, and microbatches of new shapes would compile it again")
+_TOO_MANY_KINDS = Refusal(
+    Code.TOO_MANY_KINDS, f"more than {MAX_KINDS} differently structured batches have been checked"
+)
+_DOMINANT_SAMPLE = Refusal(Code.NOT_FASTER, "one sample has most of the work", Feature.SECOND_WAVE)
+_ABOUT_AS_LARGE = 0.8
+"""A last microbatch of this share of the previous one's size ends its forward about when that one's backward ends."""
+
+
+class Chooser:
+    """Makes a `BatchChoice` for each batch.
+
+    The methods take the batch as ``context``. Their ``retry`` holds the features that earlier attempts at this batch
+    have given up, each with its reason, so that they are not chosen again.
+
+    If the loss's side effects, such as printing, must happen once per batch, the loss comes with a guard. The chooser
+    tells that guard which calls may be repeated, and the guard can demand the plain loop.
+
+    Args:
+        waves: The engine's number of waves.
+        verdicts: The verdicts on splitting to start from.
+        first: The chooser of another replica of the model. If given, this chooser shares all of its verdicts.
+        is_bounded: Whether the choices must fit into a budget that has no room to spare.
+
+    Attributes:
+        verdicts: The verdicts on splitting, for each kind of batch.
+        splitter: Runs the gradient check, and splits batches.
+        fast_paths: Runs the check for skipping, and chooses the fast path.
+        passes_ddp_late: Whether forwards may bypass the DDP wrapper, so that one rank can repeat them alone. Only their
+            loss then passes through DDP, just before the backward.
+    """
+
+    def __init__(
+        self,
+        model: Model,
+        device: Device,
+        options: Options,
+        waves: int,
+        verdicts: ByKind[Verdict] | None = None,
+        *,
+        first: Chooser | None = None,
+        is_bounded: bool = False,
+    ) -> None:
+        self._model = model
+        self._options = options
+        self._waves = waves
+        self._is_cpu = isinstance(device, Cpu)
+        self._is_bounded = is_bounded
+        self._shortcuts: Shortcuts = first._shortcuts if first else Shortcuts()
+        self._guard = guard_of(options.loss)
+        self._has_warned_of_calls = False
+        self._advice = PrecisionAdvice(model)
+        self._feature_verdicts: dict[type[AttemptFeature], ByKind[Any]] = (
+            first._feature_verdicts if first else {feature: ByKind(feature.verdict_type) for feature in FEATURES}
+        )
+        verdicts = first.verdicts if first else verdicts
+        self.verdicts: ByKind[Verdict] = ByKind(Verdict) if verdicts is None else verdicts
+        self.splitter = Splitter(model.module, options.loss, device, model.others, precision_of_checks(options))
+        skip_verdicts = first.fast_paths.verdicts if first else ByKind(SkipVerdict)
+        self.fast_paths: FastPaths = FastPaths(
+            model, device, options, skip_verdicts, self.verdicts, is_bounded=is_bounded
+        )
+
+        tuning = options.tuning
+        # Joined microbatches are in memory together, which a budget or a given number of them is meant to prevent.
+        may_fill_memory = tuning.microbatches == "auto" and not is_bounded
+        has_only_fast_path = tuning.microbatches == 1 and tuning.has_fast_path
+        self._may_join = may_fill_memory and self._is_cpu
+        self._takes_shortcuts = not tuning.forces_microbatches and options.memory_limit is None
+        self.passes_ddp_late = tuning.microbatches == "auto" or has_only_fast_path
+
+    def shortcut(self, context: BatchContext) -> BatchChoice | None:
+        """Return the choice of the plain loop if the batch needs no closer look, or else None."""
+        refusal = None
+        if self._takes_shortcuts:
+            refusal = TOO_SMALL if self.fast_paths.is_tiny(context) else self._plain_like_earlier(context)
+        if self._guard is not None:
+            refusal = self._guard.begin_choice(context, refusal, has_budget=self._options.memory_limit is not None)
+        return None if refusal is None else BatchChoice.shortcut(context.batch, refusal)
+
+    def choose(self, context: BatchContext, retry: Retry, limit: CheckLimit | None = None) -> BatchChoice:
+        """Choose the next attempt at a batch, without fitting it into a memory budget.
+
+        ``limit`` bounds the memory of the gradient check. It is given under a budget that has room to spare for the
+        batch itself.
+        """
+        request = self.split_request(context, limit)
+        split, verdict = self.split(context, request, retry)
+        split, fast = self.fast_path(context, split, verdict, retry)
+        split, listed = self._listed_features(context, split, verdict, retry)
+
+        split = split._replace(overlapped_bytes=context.overlapped_bytes)
+        # After an error the batch runs in one wave, as it does without a verdict.
+        schedule = self.schedule(split, verdict if retry.cause is None else None)
+        refusals = dict(fast.refusals)
+        if schedule.waves > 1 and (refusal := _against_second_wave(split, schedule, request, retry)):
+            refusals[Feature.SECOND_WAVE] = refusal
+            split = split.with_note(f"there is one wave because {refusal.text}")
+            schedule = schedules.serial(len(split.microbatches), torch.get_num_threads())
+        schedules.validate(schedule, microbatches=len(split.microbatches))
+
+        features = self.in_order(split, schedule, fast.path, listed)
+        is_plain = not features and not retry.refusals
+        if split.refusal and is_plain and _will_stay_whole(split, verdict) and is_lasting(fast.unskipped):
+            self._shortcuts.add(context, split.refusal._replace(text=split.reason))
+        choice = BatchChoice(split, schedule, verdict, features, refusals=refusals)
+        if self._guard is not None:
+            self._guard.end_choice(context, choice)
+        return choice
+
+    def in_order(
+        self, split: Split, schedule: Schedule, fast: FastPath | None, listed: Sequence[AttemptFeature] = ()
+    ) -> tuple[AttemptFeature, ...]:
+        """Return the attempt's features, in the order in which failed audits give them up.
+
+        ``listed`` are the features from `FEATURES` that apply to the batch.
+        """
+        features: list[AttemptFeature] = []
+        if schedule.waves > 1 and not self._model.wrappers:  # DDP needs the backwards joined, whatever an audit finds
+            features.append(SecondWave())
+        features += listed
+        if fast is not None:
+            features.append(RewrittenOperators(fast))
+        if not split.is_whole:
+            features.append(Microbatches(split))
+        return tuple(features)
+
+    def split_request(self, context: BatchContext, limit: CheckLimit | None) -> SplitRequest:
+        """Return how the options and the device want a batch to be split."""
+        tuning = self._options.tuning
+        threads = torch.get_num_threads()
+        return SplitRequest(
+            count=None if tuning.microbatches == "auto" else tuning.microbatches,
+            min_count=1,
+            trim=tuning.trim,
+            threads=cost.wave_threads(is_on_gpu=False),
+            overlaps=self._is_cpu and threads > 1 and not self._model.wrappers,
+            padding_ids=context.padding_ids,
+            sides_of=context.sides_of,
+            can_repeat=context.can_repeat,
+            is_on_gpu=not self._is_cpu,
+            batch_number=context.number,
+            resting_bytes=self._model.training_bytes(),
+            needs_weighting=context.weighs_ranks,
+            num_overlapping=context.num_overlapping,
+            limit=limit,
+            is_audited=limit is None and self._is_audited_alone(context),
+            arithmetic=arithmetic_of(self._model, self._options),
+        )
+
+    def split(self, context: BatchContext, request: SplitRequest, retry: Retry) -> tuple[Split, Verdict | None]:
+        """Split a batch as far as that is known to be right, or as the user has asked.
+
+        Returns:
+            The split, and the verdict on this kind of batch. The verdict is None if no check of any feature may run.
+        """
+        batch = context.batch
+        if self._model.calls_outside_ddp():
+            return Split.whole(batch, CALLS_DDP), None
+        refusal = self.against_checks(context)
+        verdict = None if refusal else self.verdicts[context.kind]
+        if retry.must_stay_whole:
+            return Split.whole(batch, retry.refusals[Feature.SPLIT]), verdict
+        if request.count == 1:
+            fast_path_refusal = refusal if self._options.tuning.has_fast_path else None
+            return Split.whole(batch, fast_path_refusal or _NOT_WANTED), verdict
+        if verdict is not None:
+            refusal = self._against_splitting(request, verdict, retry)
+        if refusal and request.count is None:
+            return Split.whole(batch, refusal), verdict
+
+        rows = context.rows
+        if isinstance(rows, Refusal):
+            if request.count:
+                raise ValueError(f"microbatches={request.count} was asked for, but {rows.text}.")
+            return Split.whole(batch, rows), verdict
+        if refusal:
+            split = Split.whole(batch, refusal)
+        else:
+            assert verdict is not None
+            split = self.checked_split(context, verdict, request, retry)
+
+        # A first check may just have shown that the forward casts the weights, or calls a DDP outside the model.
+        if split.verdict is not None and self._model.wrappers and self._casts_weights(split.verdict):
+            return Split.whole(batch, _CASTS), verdict
+        if self._model.calls_outside_ddp():
+            return Split.whole(batch, CALLS_DDP), None
+
+        if request.count and split.is_whole:
+            split = self._forced(rows, request.count, split)
+        return split, verdict
+
+    def checked_split(self, context: BatchContext, verdict: Verdict, request: SplitRequest, retry: Retry) -> Split:
+        """Split a batch if the gradient check and the cost model allow it. The caller rules out other obstacles."""
+        assert isinstance(context.rows, Rows)
+        # The cost model must know what skipping saves before it chooses.
+        if (measured := self.fast_paths.check_if_due(context, retry)) and verdict.evidence.cost is None:
+            verdict.note_cost(measured)
+        is_audited = request.is_audited and not self.fast_paths.has_16_bits(context)
+        request = replace(
+            request,
+            skipping=self.fast_paths.cost_of_skipping(context, retry),
+            skipping_has_failed=self.fast_paths.has_skipping_failed(context, retry),
+            is_audited=is_audited,
+        )
+        with self._model.without_ddp():
+            split = self.splitter.split(context.rows, verdict, request)
+        if split.is_trimmed and (refusal := retry.refusals.get(Feature.TRIM)):
+            return split.untrimmed(context.rows).with_note(f"padding stays because {refusal.text}")
+        return split
+
+    def fast_path(
+        self, context: BatchContext, split: Split, verdict: Verdict | None, retry: Retry
+    ) -> tuple[Split, FastChoice]:
+        """Choose the fast path. Also return ``split``, whose reason now says why skipping is off or a kernel failed.
+
+        The choice's ``path`` is None without a fast path. Its ``unskipped`` says why a batch that was meant to skip
+        tokens does not.
+        """
+        if verdict is None:
+            fast = self._beside_backward_hooks(context, split, retry)
+            fast = fast._replace(unskipped=retry.refusals.get(Feature.TOKENS))
+        else:
+            fast = self.fast_paths.choose(context, split, retry)
+            has_16_bit_images = self.fast_paths.has_16_bit_images(context)
+            if has_16_bit_images or self.fast_paths.has_16_bits(context):
+                self._advice.give(has_16_bit_images=has_16_bit_images)
+        return fast.explained_in(split), fast
+
+    def schedule(self, split: Split, verdict: Verdict | None, *, shares_work: bool = True) -> Schedule:
+        """Choose a split's schedule. ``shares_work`` says whether weight gradients may wait for the other wave."""
+        count = len(split.microbatches)
+        threads = torch.get_num_threads()
+        waves = self._num_waves()
+        may_overlap = count > 1 and split.verdict is not None  # a forced split may do anything in its forwards
+        if self._model.wrappers:  # DDP reduces in one backward, which must be autograd's own
+            return schedules.layer_by_layer(count, count, threads) if may_overlap else schedules.serial(count, threads)
+        joined = self._num_joined(split)
+        if joined > 1:
+            for_equal_waves = math.ceil(joined / waves) * waves
+            chosen = schedules.layer_by_layer(count, min(count, for_equal_waves), threads, waves)
+        elif waves > 1 and may_overlap:
+            chosen = schedules.tick_tock(count, threads, waves, self._tail(split, shares_work=shares_work))
+        elif waves > 1 and count == 1 and shares_work and self._may_split_backward(verdict):
+            chosen = schedules.split_backward(threads)
+        else:
+            return schedules.serial(count, threads)
+        return self._with_allowed_threads(chosen)
+
+    def tick_tock(self, num_batches: int) -> Schedule:
+        """Choose the order of whole batches, which are taken to be of about one size."""
+        tail: Tail = "shared"
+        if self._model.is_mostly_frozen():
+            tail = "alone" if self._options.tuning.all_threads else "unchanged"
+        return self._with_allowed_threads(schedules.tick_tock(num_batches, torch.get_num_threads(), tail=tail))
+
+    def against_checks(self, context: BatchContext) -> Refusal | None:
+        """Return why the batch may have no feature that needs a check, or None."""
+        if refusal := self._model.needs_plain_backward(may_join=self.passes_ddp_late):
+            return refusal
+        if self._model.is_compiled() and self._options.tuning.microbatches == "auto":
+            return _COMPILED
+        if _has_too_many_kinds(context, self.verdicts):
+            return _TOO_MANY_KINDS
+        if self._guard is not None and (refusal := self._guard.refusal(context)):
+            return refusal
+        return self._against_repeated_calls()
+
+    def counts(self, context: BatchContext, samples: int, targets: float | None) -> dict[str, float]:
+        """Return the counts that a batch's loss may be a mean over. ``targets`` counts any cross-entropy's targets."""
+        counts = {} if targets is None else {REPORTED: targets}
+        verdict = self.verdicts.get(context.kind) if self.verdicts else None  # a tiny model never needs the kind
+        if verdict is None or not verdict.evidence.weightings:
+            return counts
+        counts |= weighting.count(context.batch, samples, context.padding_ids)
+        return {name: count for name, count in counts.items() if name in verdict.evidence.weightings}
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return what the checks have found, which decides how later batches run."""
+        return {
+            "verdicts": self.verdicts.state_dict(),
+            "skipping": self.fast_paths.verdicts.state_dict(),
+            "shortcuts": self._shortcuts.state_dict(),
+            "features": {
+                feature.name.value: verdicts.state_dict() for feature, verdicts in self._feature_verdicts.items()
+            },
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore what `state_dict` returned, of which earlier releases saved only a part."""
+        self.verdicts.load_state_dict(state["verdicts"])
+        self.fast_paths.verdicts.load_state_dict(state.get("skipping", {}))
+        self._shortcuts.load_state_dict(state.get("shortcuts", {}))
+        for feature, verdicts in self._feature_verdicts.items():
+            verdicts.load_state_dict(state.get("features", {}).get(feature.name.value, {}))
+
+    def decide_anew(self) -> None:
+        """Forget what has paid on another processor. What the checks have found to be right or wrong still holds."""
+        self._shortcuts.clear()
+        for split_verdict in self.verdicts.values():
+            split_verdict.decide_anew()
+        for skip_verdict in self.fast_paths.verdicts.values():
+            skip_verdict.decide_anew()
+
+    def _plain_like_earlier(self, context: BatchContext) -> Refusal | None:
+        """Return why an earlier batch has run plainly, if that holds for this batch too."""
+        refusal = self._shortcuts.take(context)
+        return None if refusal is None or self.fast_paths.may_gain_by_padding(context) else refusal
+
+    def _beside_backward_hooks(self, context: BatchContext, split: Split, retry: Retry) -> FastChoice:
+        """Choose the image kernels for a model with backward hooks, which then see what they see in the plain loop."""
+        if split.refusal is None or retry.cause is not None or self._model.calls_outside_ddp():
+            return FastChoice()
+        if not self._model.has_only_detachable_hooks() or _has_too_many_kinds(context, self.fast_paths.verdicts):
+            return FastChoice()
+        fast = self.fast_paths.without_skipping(context, split, retry, split.refusal)
+        has_layout = fast.path is not None and Feature.CHANNELS_LAST in fast.path.parts  # the others gain too little
+        return fast if has_layout and not self._against_repeated_calls() else fast._replace(path=None)
+
+    def _listed_features(
+        self, context: BatchContext, split: Split, verdict: Verdict | None, retry: Retry
+    ) -> tuple[Split, list[AttemptFeature]]:
+        """Return ``split`` with the reasons against any of `FEATURES` added to its own, and those that apply."""
+        may_be_audited = verdict is not None and not split.is_forced
+        may_fail_alone = context.can_repeat and not (self._model.communicates or self._model.is_sharded)
+        if not (context.tuning.is_on(None) and may_be_audited and may_fail_alone) or retry.cause is not None:
+            return split, []
+        chosen = []
+        for feature_type, verdicts in self._feature_verdicts.items():
+            if refusal := retry.refusals.get(feature_type.name):
+                split = split.with_note(refusal.as_note())
+            elif feature := feature_type.choose(context, verdicts[context.kind]):
+                chosen.append(feature)
+        return split, chosen
+
+    def _is_audited_alone(self, context: BatchContext) -> bool:
+        """Whether a gradient check may leave its comparison of the whole batch to the audit that follows it.
+
+        It may not if audits are off, or if other ranks or overlapping batches rely on the check's result before then.
+        """
+        has_company = context.weighs_ranks or self._model.is_sharded or context.num_overlapping > 1
+        return context.tuning.audit is not None and not has_company
+
+    def _against_repeated_calls(self) -> Refusal | None:
+        """Return a refusal if a call of the loss cannot be undone, unless the options need several. Warn once."""
+        if self._guard is None and (name := iterator_reached_by(self._options.loss, self._model.tree)):
+            text = f"the loss uses the iterator {name!r}, which cannot be rewound"
+            remedy = "Take its items outside the loss, and add them to the batch"
+        elif self._model.need_for_one_call is not None:
+            text, remedy = self._model.need_for_one_call
+        else:
+            return None
+        needs_calls = self._options.memory_limit is not None or self._options.tuning.forces_microbatches
+        if needs_calls:
+            consequence = "A budget or microbatches= needs several calls for a batch, and none of them can be undone"
+        else:
+            consequence = "From now on, Wavelet calls the loss once for each batch"
+        if not self._has_warned_of_calls:
+            self._has_warned_of_calls = True
+            warn(f"{text}. {consequence}. {remedy}.", ScheduleWarning)
+        return None if needs_calls else Refusal(Code.CHANGES_STATE, text)
+
+    def _against_splitting(self, request: SplitRequest, verdict: Verdict, retry: Retry) -> Refusal | None:
+        """Return a reason against splitting that holds whatever a check would show, or None."""
+        if refusal := retry.refusals.get(Feature.SPLIT):
+            return refusal
+        if refusal := self._model.batch_norm():
+            return refusal
+        if reason := self_tests.obstacle(self_tests.MICROBATCHES):
+            return Refusal(Code.TORCH_INTERFACE, reason)
+        if self._is_bounded and self._model.wrappers:
+            return _JOINED
+        if request.count or request.needs_microbatches:  # even where they are slower
+            return None
+        if request.is_on_gpu:
+            return _ON_GPU
+        return _CASTS if self._model.wrappers and self._casts_weights(verdict) else None
+
+    def _forced(self, rows: Rows, count: int, whole: Split) -> Split:
+        """Split a batch that would stay whole, because the user has asked for ``count`` microbatches."""
+        min_rows = 2 if self._model.batch_norm() else 1  # BatchNorm raises on one sample
+        possible = min(count, rows.size // min_rows)
+        if possible < count and self._model.communicates:
+            raise ValueError(
+                f"microbatches={count} needs a larger batch than {rows.size} samples, since every rank must run as "
+                "many backwards."
+            )
+        if possible < 2:
+            return whole
+        reason = f"microbatches={count} was asked for, although {whole.reason}"
+        warn(
+            f"{reason}. The gradient is the mean over the microbatches, and may differ from the whole batch's.",
+            ScheduleWarning,
+        )
+        groups = [group.tolist() for group in torch.arange(rows.size).tensor_split(possible)]
+        return Split.unchecked(rows, groups, reason)
+
+    def _num_waves(self) -> int:
+        return min(self._waves, torch.get_num_threads()) if self._is_cpu else 1  # one stream overlaps nothing
+
+    def _tail(self, split: Split, *, shares_work: bool) -> Tail:
+        """Choose how the last backward of tick-tock uses the threads that become idle.
+
+        With ``"shared"`` the idle wave computes weight gradients. With ``"alone"`` the last backward waits for the
+        earlier ones, and takes all threads. With ``"unchanged"`` the threads stay idle.
+        """
+        if not self._model.is_mostly_frozen():
+            return "shared" if shares_work else "unchanged"
+        # There are hardly any weight gradients to share. Taking all threads pays unless it means a long wait.
+        previous, last = (elements_of(microbatch.batch) for microbatch in split.microbatches[-2:])
+        return "alone" if self._options.tuning.all_threads and last >= _ABOUT_AS_LARGE * previous else "unchanged"
+
+    def _may_split_backward(self, verdict: Verdict | None) -> bool:
+        """Whether a second wave may compute the weight gradients of a whole batch.
+
+        That pays only if large convolutions have most of the work. The first batch of a kind tries it. If it does
+        not pay or is not possible, that batch sets ``verdict.obstacle``, so that later batches do not try.
+        """
+        if verdict is None or verdict.obstacle is not None:
+            return False
+        # Under autocast a convolution reads a copy of its weight, whose gradient only autograd can pass on.
+        return not self._model.is_mostly_frozen() and not is_autocast(self._model, self._options)
+
+    def _num_joined(self, split: Split) -> int:
+        """Return how many microbatches the last backward must take together to hide what the ranks send.
+
+        Such *joined* microbatches go backward through each layer together, so that the layer's gradient is complete
+        early and can be sent while the layers below compute.
+        """
+        verdict = split.verdict
+        if not self._may_join or verdict is None or verdict.evidence.cost is None or self._casts_weights(verdict):
+            return 1
+        per_element = verdict.evidence.cost.computed_in(arithmetic_of(self._model, self._options)).per_element
+        works = [elements_of(microbatch.batch) * per_element for microbatch in split.microbatches]
+        return cost.num_joined(works, split.overlapped_bytes, torch.get_num_threads())
+
+    def _with_allowed_threads(self, schedule: Schedule) -> Schedule:
+        """Under ``all_threads=False`` an action that runs alone takes no more threads than the others."""
+        if self._options.tuning.all_threads:
+            return schedule
+        share = min(action.threads for action in schedule.actions)
+        return replace(schedule, actions=tuple(action._replace(threads=share) for action in schedule.actions))
+
+    def _casts_weights(self, verdict: Verdict) -> bool:
+        """Whether each forward keeps 16-bit copies of the weights, which microbatches that are joined would add up."""
+        return is_autocast(self._model, self._options) or verdict.casts_weights
+
+
+def notes_on(refusals: Sequence[Refusal]) -> list[str]:
+    """Return a clause "X is off because ..." for each refusal of an audit that the `Chooser` has not reported yet."""
+    names = {*_EXPLAINED, *(feature.name for feature in FEATURES)}
+    # A cause that is already printed is not repeated for the kernels. The exception is a cause printed only for the
+    # second wave, from which a reader would not guess that the kernels are off too.
+    explained = [refusal for refusal in refusals if refusal.feature in names - {Feature.SECOND_WAVE}]
+    others = (refusal for refusal in refusals if refusal.feature not in names)
+    return [refusal.as_note() for refusal in others if not any(map(refusal.repeats, explained))]
+
+
+def _has_too_many_kinds(context: BatchContext, verdicts: ByKind[Any]) -> bool:
+    return context.kind not in verdicts and len(verdicts) >= MAX_KINDS
+
+
+def _against_second_wave(split: Split, schedule: Schedule, request: SplitRequest, retry: Retry) -> Refusal | None:
+    """Return why a batch must run in one wave instead of in ``schedule``, or None."""
+    if refusal := retry.refusals.get(Feature.SECOND_WAVE):
+        return refusal
+    is_chosen_for_speed = schedule.name == "tick-tock" and request.count is None
+    return _DOMINANT_SAMPLE if is_chosen_for_speed and split.has_dominant_sample() else None
+
+
+def _will_stay_whole(split: Split, verdict: Verdict | None) -> bool:
+    """Whether the reason against splitting depends neither on one batch's data nor on a check that will be repeated."""
+    if verdict is None or not verdict.checks.has_run:
+        return True
+    return split.is_whole_because(Code.TOO_SMALL, Code.NOT_FASTER)

@@ -1,1 +1,0 @@
-"""Runs, verifies and undoes an attempt at a batch, and decides which features the next attempt gives up."""

@@ -1,1 +1,0 @@
-"""The audit: an end-to-end comparison of a batch's optimized run with the plain loop."""

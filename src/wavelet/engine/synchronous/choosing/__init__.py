@@ -1,1 +1,0 @@
-"""Chooses how a batch runs: its microbatches, its fast path and its schedule."""

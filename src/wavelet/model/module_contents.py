@@ -1,0 +1,258 @@
+"""Takes shallow copies of the attributes of modules, to find and undo what a forward assigns, adds or removes.
+
+1. The class and each attribute of each module are kept by identity. A parametrization replaces the class.
+2. So are the items of attributes that are lists, sets, deques or dicts, and of such containers in a small one. Hooks,
+   children, parameters and buffers are items of such dicts.
+
+The tensors among all this are only listed, for a `Snapshot`. So these copies hold until something is assigned, and one
+set of them usually serves a whole run.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from itertools import chain
+from typing import Any, ClassVar, Literal, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from wavelet._utils._torch.modules import buffer_table, parameter_table
+from wavelet.model.buffers_and_attributes import OF_EVERY_MODULE, is_simple
+
+CONTAINERS = frozenset({dict, OrderedDict, defaultdict, list, set, deque})
+_MAX_OPENED_ITEMS = 64
+"""The containers and tensors in a container of at most so many items are captured too. Larger ones are tables."""
+_MAX_NESTED_ITEMS = 2**16
+"""Copying a larger inner container, such as a vocabulary, would slow every batch."""
+
+
+class Withheld:
+    """Marks the class of a tensor whose values cannot be read or written until its engine has drained.
+
+    Attributes:
+        drain_engine: Drains that engine, which gives the tensor its own class back. It raises in the engine's own loss.
+    """
+
+    drain_engine: ClassVar[Any]
+
+
+class Change(NamedTuple):
+    """Something that differs from how it was captured.
+
+    Args:
+        name: The path of the changed attribute, followed by the key if an item of a dict has changed.
+        is_buffer: Whether a buffer has changed.
+        place: The name of the user's attribute or container with the change; empty for torch's own, and for a set.
+        new: The new value, or the added items.
+    """
+
+    name: str
+    is_buffer: bool
+    place: str = ""
+    new: Any = None
+
+
+class Container(NamedTuple):
+    """A container and a shallow copy of it. It is a module's ``__dict__``, one of torch's tables, or the user's."""
+
+    name: str
+    live: Any
+    copy: Any
+    holds: Literal["attributes", "members", "data"] = "data"
+
+
+class ModuleContents:
+    """Shallow copies of what some modules hold now. It takes pairs of path and module, as from ``named_modules``.
+
+    Attributes:
+        attributes: A copy of each module's ``__dict__``.
+        filled: The containers that are not empty.
+        parameters, buffers, other_tensors: The modules' tensors, as pairs of name and tensor.
+        holders: For each class of value that these copies do not look into, the modules that hold an instance.
+    """
+
+    def __init__(self, modules: Iterable[tuple[str, nn.Module]]) -> None:
+        self.modules = list(modules)
+        self._instances = [module for _, module in self.modules]
+        self._classes = list(map(type, self._instances))
+        self.attributes: list[dict[str, Any]] = []
+        self.filled: list[Container] = []
+        self.parameters: list[tuple[str, Tensor]] = []
+        self.buffers: list[tuple[str, Tensor]] = []
+        self.other_tensors: list[tuple[str, Tensor]] = []
+        self.holders: dict[type, list[tuple[str, nn.Module]]] = {}
+        self._empty: list[Any] = []  # most containers are empty hook tables, which need no copy
+        for path, module in self.modules:
+            self._capture(path, module)
+        # Comparing the items of all dicts in one pass is far quicker than one container at a time.
+        self._dicts = [container.live for container in self.filled if isinstance(container.live, dict)]
+        self._lengths = list(map(len, self._dicts))
+        self._keys = list(chain.from_iterable(self._dicts))
+        self._values = list(chain.from_iterable(map(dict.values, self._dicts)))
+        self._sequences = [container for container in self.filled if not isinstance(container.live, dict)]
+        self._buffer_tables = [container for container in self.filled if container.name.endswith("_buffers")]
+
+    def is_current(self) -> bool:
+        """Whether copying the modules again would give the very same objects."""
+        return (
+            not any(self._empty)
+            and list(map(type, self._instances)) == self._classes
+            and self._have_dicts_same_values()
+            and all(map(operator.is_, chain.from_iterable(self._dicts), self._keys))
+            and all(has_same_items(live, copy) for _, live, copy, _ in self._sequences)
+        )
+
+    def changes(self) -> Iterator[Change]:
+        """Yield what has been assigned, added or removed."""
+        for container in self._sequences if self._have_dicts_same_values() else self.filled:
+            yield from _changes_in(container)
+
+        if any(self._empty):
+            grown = {id(container) for container in self._empty if container}
+            for path, module in self.modules:
+                for name, value in vars(module).items():
+                    if id(value) in grown:
+                        is_data = name not in OF_EVERY_MODULE and not isinstance(value, set)
+                        place = f"{path}.{name}" if is_data else ""
+                        items = list(value.values() if isinstance(value, dict) else value)
+                        yield Change(f"{path}.{name}", is_buffer=False, place=place, new=items)
+
+    def replaced_buffers(self) -> Iterator[Change]:
+        """Yield the `changes` that concern buffers."""
+        for table in self._buffer_tables:
+            yield from (change for change in _changes_in(table) if change.is_buffer)
+
+    @contextmanager
+    def accepting_new_buffers(self) -> Iterator[None]:
+        """Treat the buffers that are replaced inside this context as if they had been there from the start."""
+        unchanged = [
+            (table, key, buffer)
+            for table in self._buffer_tables
+            if table.holds == "members"
+            for key, buffer in table.copy.items()
+            if table.live.get(key) is buffer
+        ]
+        yield
+        for table, key, old in unchanged:
+            new = table.live.get(key)
+            if new is not old:
+                table.copy[key] = new
+                self.buffers = [(name, new if buffer is old else buffer) for name, buffer in self.buffers]
+
+    def restore(self) -> None:
+        """Undo the changes. Containers keep their identity, since other objects may hold them too."""
+        for module, kind in zip(self._instances, self._classes, strict=True):
+            if type(module) is not kind:
+                module.__class__ = kind
+        for container in self._empty:
+            container.clear()
+        for _, live, copy, _ in self.filled:
+            live.clear()
+            if isinstance(live, (dict, set)):
+                live.update(copy)
+            else:
+                live.extend(copy)
+
+    def _capture(self, path: str, module: nn.Module) -> None:
+        attributes = vars(module).copy()
+        self.attributes.append(attributes)
+        self.filled.append(Container(path, vars(module), attributes, "attributes"))
+        for name, value in attributes.items():
+            if type(value) in CONTAINERS:
+                if value:
+                    is_data = name not in OF_EVERY_MODULE
+                    self.filled.append(
+                        Container(f"{path}.{name}", value, value.copy(), "data" if is_data else "members")
+                    )
+                    if is_data:
+                        for kind in self._capture_items(f"{path}.{name}", value):
+                            self.holders.setdefault(kind, []).append((path, module))
+                else:
+                    self._empty.append(value)
+            elif type(value) is Tensor:
+                self.other_tensors.append((f"{path}.{name}", value))
+            elif name not in OF_EVERY_MODULE and not is_simple(value):
+                self.holders.setdefault(type(value), []).append((path, module))
+        for found, table in ((self.parameters, parameter_table(module)), (self.buffers, buffer_table(module))):
+            for name, tensor in table.items():
+                if tensor is not None:
+                    found.append((f"{path}.{name}", tensor))
+
+    def _capture_items(self, name: str, container: Any) -> set[type]:
+        """Capture the containers and tensors in a container, and return the classes of the values left unopened."""
+        if len(container) > _MAX_OPENED_ITEMS:
+            return {type(container)}
+        unopened = set()
+        for key, item in container.items() if isinstance(container, dict) else enumerate(container):
+            if type(item) in CONTAINERS and len(item) <= _MAX_NESTED_ITEMS:
+                self.filled.append(Container(f"{name}.{key}", item, item.copy()))
+                inner = item.values() if isinstance(item, dict) else item
+                if len(item) > _MAX_OPENED_ITEMS or not all(map(is_simple, inner)):
+                    unopened.add(type(item))
+            elif type(item) is Tensor:
+                self.other_tensors.append((f"{name}.{key}", item))
+            elif not is_simple(item):
+                unopened.add(type(item))
+        return unopened
+
+    def _have_dicts_same_values(self) -> bool:
+        values = chain.from_iterable(map(dict.values, self._dicts))
+        return list(map(len, self._dicts)) == self._lengths and all(map(operator.is_, values, self._values))
+
+
+def _changes_in(container: Container) -> Iterator[Change]:
+    name, live, copy, holds = container
+    if isinstance(live, dict):
+        if are_identical(live.values(), copy.values()):
+            return
+        for key in {**copy, **live}:
+            if not is_same(live.get(key), copy.get(key)):
+                full_name = f"{name}.{key}".replace("_buffers.", "")
+                yield Change(full_name, name.endswith("_buffers"), _place_of(container, key), live.get(key))
+    elif isinstance(live, set):
+        if live != copy:
+            yield Change(name, is_buffer=False)
+    elif len(live) != len(copy) or not all(map(is_same, live, copy)):
+        yield Change(name, is_buffer=False, place=name if holds == "data" else "", new=_added(list(live), list(copy)))
+
+
+def _place_of(table: Container, key: Any) -> str:
+    """Return `Change.place` for an item. It omits the key in a user's dict, since each step may have a new key."""
+    if table.holds == "attributes" and key not in OF_EVERY_MODULE:
+        return f"{table.name}.{key}"
+    return table.name if table.holds == "data" else ""
+
+
+def _added(now: list[Any], before: list[Any]) -> list[Any]:
+    """Return the items that were appended, or else all that were not there before."""
+    if are_identical(now[: len(before)], before):
+        return now[len(before) :]
+    old_ids = set(map(id, before))
+    return [item for item in now if id(item) not in old_ids]
+
+
+def is_same(now: Any, before: Any) -> bool:
+    """Whether a value is the same object, or an equal number, string or shape that a forward has assigned again."""
+    if now is before:
+        return True
+    return type(now) is type(before) and isinstance(now, (int, float, str, torch.Size)) and now == before
+
+
+def are_identical(first: Any, second: Any) -> bool:
+    """Whether two collections have the same objects in the same order."""
+    return len(first) == len(second) and all(map(operator.is_, first, second))
+
+
+def has_same_items(current: Any, copy: Any) -> bool:
+    """Whether a container is as it was when it was copied."""
+    if type(current) is not type(copy):
+        return False
+    if isinstance(copy, set):
+        return bool(current == copy)
+    if isinstance(copy, dict):
+        return are_identical(current, copy) and are_identical(current.values(), copy.values())
+    return are_identical(current, copy)

@@ -1,0 +1,333 @@
+"""Attention that computes neither the keys that a mask hides nor the queries that are skipped.
+
+1. A call goes to torch if `wavelet.devices.attention` does not support it, or if torch is expected to be as fast.
+2. Under a budget only support counts. The expected speed depends on the mask's values, and a batch must take no more
+   memory than the measured batch of its shape.
+3. A skipped query's output is zero. That is made up, like all values at the padding, so no gradient may reach it.
+4. A call on packed rows has neither skipped queries nor skipped keys. It is taken only if no real query's range, the
+   span of keys that it may attend to, holds a skipped key.
+
+For example, two texts of 100 and 400 tokens have 320,000 scores for each head, of which 170,000 are computed. If the
+model is causal, about half of those are.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from wavelet._utils._torch import processor
+from wavelet._utils._torch.interception import apply_own
+from wavelet._utils._torch.tensors import version_of, watch_for_writes, without_dispatch_modes
+from wavelet.batch import cost
+from wavelet.batch.layouts import Layout
+from wavelet.decisions.refusal import Code, Feature, Refusal
+from wavelet.devices.attention.function import Arguments, RangedAttention, Settings, after_autocast, are_readable
+from wavelet.devices.attention.native import native_attention
+from wavelet.devices.attention.portable import PortableAttention
+from wavelet.devices.attention.problem import Dropout, PackedRows, Ranges
+from wavelet.devices.gradients import has_nonzero
+from wavelet.optimizations.kernels.dropout import Mask
+from wavelet.optimizations.kernels.interface import Handler, Kernel
+from wavelet.optimizations.kernels.reasons import NOT_COMPILED
+from wavelet.optimizations.ledger import DROPOUT, PACKED_ATTENTION, Ledger
+from wavelet.safety.checks.stand_ins import write_stand_ins
+
+_MIN_QUERIES = 8
+"""The kernel computes a vector of queries at a time, so with fewer most of its work would be in vain."""
+_MIN_PORTABLE_WORK = 3
+"""The least work of one sample, in `cost.MIN_WORK`, for the portable kernel, which calls torch's operators for each
+sample."""
+_MAX_SHARE_IF_SLOWER = 0.35
+"""The largest share of computed scores at which our kernel gains, where torch's is about twice as fast per score.
+That holds against our portable kernel, and may hold on a processor with 16-bit products."""
+_MAX_SHARE_BESIDE_MATRIX_UNIT = 0.15
+"""The largest share where torch multiplies on Apple's matrix unit, which is up to five times as fast as four cores."""
+_MAX_SHARE_WITH_MASK = 0.6
+"""The largest share where our kernel must read a mask or a bias, at up to 1.6 times torch's time per score."""
+_LARGE_HEAD, _MANY_KEY_NUMBERS = 128, 2**19
+"""From this head size and this many key elements per head, torch's causal kernel is 1.06 to 1.3 times as fast on
+Intel."""
+_WORK_PER_SCORE_AND_FEATURE = 4
+"""A forward has two products, each with a multiplication and an addition."""
+_TOO_SMALL = Refusal(Code.TOO_LITTLE_TO_SKIP, "the attention is too small to pay for its host time")
+_NOT_FASTER = Refusal(
+    Code.TOO_LITTLE_TO_SKIP, "no call of scaled_dot_product_attention would have been faster than torch's"
+)
+_UNSUPPORTED = Refusal(
+    Code.NOT_FASTER,
+    "it supports scaled_dot_product_attention only for (samples, heads, tokens, features) in at most 32 bits, with "
+    "the usual masks and options",
+)
+_TORCHS_DROPOUT = Refusal(Code.NOT_FASTER, "attention with dropout needs the fast dropout, which is off")
+
+
+class _KnownMask(NamedTuple):
+    """The ranges of a mask, which hold while it is the same object in the same state."""
+
+    mask: weakref.ref[Tensor]
+    state: tuple[int, torch.dtype]
+    ranges: Ranges
+
+
+class _PackedRanges(NamedTuple):
+    """The cached key ranges of a packed call.
+
+    Args:
+        mask_ranges: The ranges of all queries under the mask.
+        layouts: The layouts of the queries and of the keys.
+        real_ranges: The ranges of the real queries alone; None if any holds a skipped key.
+        mean_size: The mean number of keys per query, where a skipped query counts with none.
+    """
+
+    mask_ranges: Ranges
+    layouts: tuple[Layout, Layout]
+    real_ranges: Ranges | None
+    mean_size: float
+
+
+class FastAttention(Kernel):
+    """Computes ``scaled_dot_product_attention`` in one forward.
+
+    Args:
+        ledger: The record of the current attempt. It says whether the fast dropout is on, and is told when this kernel
+            runs, leaves a call to torch or fails.
+    """
+
+    feature = Feature.FAST_ATTENTION
+    option = "fast_attention"
+    nothing_to_do = "the forward does not call scaled_dot_product_attention"
+    added_operators = frozenset({"RangedAttentionBackward"})
+
+    def __init__(self, ledger: Ledger) -> None:
+        super().__init__(ledger)
+        self._known_masks: dict[int, _KnownMask] = {}  # by their ids; most models pass one mask to all layers
+        self._without_mask: dict[tuple[int, int, bool], Ranges] = {}  # by the queries, the keys and causality
+        self._last_packed: _PackedRanges | None = None
+        self._saved_masks: list[Callable[[], bool]] = []  # each tells whether its mask was written since
+
+    @staticmethod
+    def suits(modules: Sequence[nn.Module]) -> bool:
+        """Attention is no module, but transformers have embeddings or these norms."""
+        return any(issubclass(kind, (nn.Embedding, nn.LayerNorm, nn.RMSNorm)) for kind in set(map(type, modules)))
+
+    def handlers(self) -> dict[Any, Handler]:
+        """Return no handlers. The function mode calls `attend` directly, to pass its layouts and dropout masks."""
+        return {}
+
+    def attend(
+        self, args: Any, kwargs: Any, layout: Layout | None, draw: Callable[[float], Mask], *, is_bounded: bool
+    ) -> Tensor | None:
+        """Return the output of a call; None to leave it to torch.
+
+        Args:
+            args, kwargs: The arguments of ``scaled_dot_product_attention``, with ordinary tensors.
+            layout: Which tokens of the query are real, or None if that is unknown.
+            draw: Returns the fast dropout's next mask for a rate.
+            is_bounded: Whether there is a memory budget.
+        """
+        call = Arguments.if_supported(args, kwargs)
+        if call is None:
+            self._decline(_UNSUPPORTED)
+            return None
+        if not self._may_take(call, is_bounded=is_bounded):
+            return None
+        mask, ranges = self._mask_and_ranges(call)
+        skipping = _layout_to_skip(call, layout, evaluates=self._ledger.evaluates)
+        if skipping is not None:
+            ranges = ranges.only_for(skipping.real.view(skipping.grid).numpy())
+        if not is_bounded and not _is_faster(call, ranges):
+            self._decline(_NOT_FASTER)
+            return None
+        if ranges.is_exact and not is_bounded:  # a budget must count the mask, which a later batch may need to keep
+            mask = None
+        output = self._run(call, (call.query, call.key, call.value), mask, ranges, draw)
+        return output if skipping is None else self._guarded(output, skipping)
+
+    def attend_packed(
+        self,
+        args: Any,
+        kwargs: Any,
+        layouts: tuple[Layout, Layout],
+        packed_rows: Callable[[], Sequence[Tensor]],
+        draw: Callable[[float], Mask],
+    ) -> Tensor | None:
+        """Return the output of a call for the real queries, of shape (rows, heads, features); None if it is not taken.
+
+        Args:
+            args, kwargs: The arguments of the call. Its query, key and value provide only their shapes.
+            layouts: The layouts of the queries and of the keys.
+            packed_rows: Computes the packed rows of the query, the key and the value.
+            draw: Returns the fast dropout's next mask for a rate.
+        """
+        call = Arguments.if_supported(args, kwargs, is_packed=True)
+        if call is None or not self._may_take(call, is_bounded=False):
+            return None
+        if native_attention() is None:
+            self._ledger.decline(PACKED_ATTENTION, NOT_COMPILED)
+            return None
+        mask, mask_ranges = self._mask_and_ranges(call)
+        _, _, ranges, mean_size = self._packed_ranges(mask_ranges, layouts)
+        if ranges is None or not _is_faster(call, ranges, mean_size):
+            return None
+        tensors = packed_rows()
+        if not are_readable(tensors):
+            return None
+        self._ledger.used.add(PACKED_ATTENTION)
+        self._ledger.note_padding()
+        queries, keys = layouts
+        rows = PackedRows(queries.row_of_token, keys.row_of_token)
+        return self._run(call, tensors, None if ranges.is_exact else mask, ranges, draw, rows)
+
+    def finish(self) -> None:
+        """Record a failure if the forward has written to a saved mask. Torch's attention mostly saves a copy."""
+        if any(was_written() for was_written in self._saved_masks):
+            self._ledger.note(
+                Code.WRITES_IN_PLACE, "the forward writes to a mask that attention has read", self.feature
+            )
+
+    def _may_take(self, call: Arguments, *, is_bounded: bool) -> bool:
+        if call.dropout_p and DROPOUT not in self._ledger.parts:  # the masks must be torch's own
+            self._decline(_TORCHS_DROPOUT)
+            return False
+        if self._ledger.has_shadows([call.attn_mask]):  # the ranges would follow from made-up values
+            return False
+        is_large = is_bounded or _is_large(call, is_trial=self._ledger.is_trial)
+        if not is_large:
+            self._decline(_TOO_SMALL)
+        return is_large
+
+    def _decline(self, reason: Refusal) -> None:
+        self._ledger.decline(self.feature, reason)
+        self._ledger.decline(PACKED_ATTENTION, reason)
+
+    def _run(
+        self,
+        call: Arguments,
+        tensors: Sequence[Tensor],
+        mask: Tensor | None,
+        ranges: Ranges,
+        draw: Callable[[float], Mask],
+        rows: PackedRows | None = None,
+    ) -> Tensor:
+        """Apply the kernel to a query, a key and a value."""
+        self._ledger.used.add(self.feature)
+        if mask is not None:
+            self._saved_masks.append(watch_for_writes(mask))
+        settings = Settings(
+            implementation=native_attention() or PortableAttention(),
+            ranges=ranges,
+            scale=call.query.size(3) ** -0.5 if call.scale is None else call.scale,
+            dropout=Dropout(*draw(call.dropout_p)) if call.dropout_p else Dropout(),
+            rows=rows,
+        )
+        query, key, value = map(after_autocast, tensors)
+
+        def kernel(*heads: Tensor) -> Tensor:
+            return apply_own(RangedAttention, *heads, mask, settings)
+
+        shadows = self._ledger.shadows
+        return kernel(query, key, value) if shadows is None else shadows.run_attention(kernel, query, key, value)
+
+    def _mask_and_ranges(self, call: Arguments) -> tuple[Tensor | None, Ranges]:
+        mask = None if call.attn_mask is None else _in_four_dimensions(after_autocast(call.attn_mask))
+        return mask, self._ranges(call, mask)
+
+    def _packed_ranges(self, mask_ranges: Ranges, layouts: tuple[Layout, Layout]) -> _PackedRanges:
+        """Return the ranges of the real queries. They are unusable if any holds a skipped key."""
+        last = self._last_packed
+        if last is None or last.mask_ranges is not mask_ranges or last.layouts != layouts:
+            real_queries, real_keys = (layout.real.view(layout.grid).numpy() for layout in layouts)
+            ranges = mask_ranges.only_for(real_queries)
+            if_suitable = ranges if ranges.are_within(real_keys) else None
+            last = self._last_packed = _PackedRanges(mask_ranges, layouts, if_suitable, ranges.mean_size())
+        return last
+
+    def _ranges(self, call: Arguments, mask: Tensor | None) -> Ranges:
+        """Return the key ranges of a call, given its mask as the kernel would get it."""
+        given = call.attn_mask
+        if mask is None or given is None:
+            num_queries, num_keys = call.query.size(2), call.key.size(2)
+            key = num_queries, num_keys, call.is_causal
+            if key not in self._without_mask:
+                self._without_mask[key] = Ranges.without_mask(num_queries, num_keys, is_causal=call.is_causal)
+            return self._without_mask[key]
+        state = version_of(given), mask.dtype
+        known = self._known_masks.get(id(given))
+        # An inference tensor does not count its writes, and a new object may have the id of a freed one.
+        if known is None or known.mask() is not given or known.state != state or given.is_inference():
+            with without_dispatch_modes():  # selective checkpointing must see the same operators when it recomputes
+                known = _KnownMask(weakref.ref(given), state, Ranges.of_mask(mask))
+            self._known_masks[id(given)] = known
+        if given.requires_grad:  # it is needed even while it holds only zeros
+            return known.ranges._replace(is_exact=False)
+        return known.ranges
+
+    def _guarded(self, output: Tensor, layout: Layout) -> Tensor:
+        """Make sure that a loss which reads the output of a skipped query is noticed."""
+        self._ledger.note_padding()
+        if output.grad_fn is not None:
+            output.grad_fn.register_prehook(partial(_verify_padding_is_unread, self._ledger, layout))
+        # A maximum might pass over zeros where the plain loop takes the padding's values.
+        write_stand_ins(self._ledger.stand_ins, output.transpose(1, 2), layout, token_dims=2)
+        self._ledger.note_made_up(output.transpose(1, 2), layout)
+        return output
+
+
+def _verify_padding_is_unread(ledger: Ledger, layout: Layout, gradients: tuple[Tensor | None, ...]) -> None:
+    if gradients[0] is None:
+        return
+    at_padding = gradients[0].transpose(1, 2)[~layout.real.view(layout.grid)]
+    if has_nonzero(at_padding):
+        ledger.note(Code.READS_PADDING, "the loss reads attention's output at the padding", Feature.FAST_ATTENTION)
+
+
+def _layout_to_skip(call: Arguments, layout: Layout | None, *, evaluates: bool) -> Layout | None:
+    """Return the layout of the queries if some of them may be skipped."""
+    if layout is None or not layout.num_skipped or layout.grid != (len(call.query), call.query.size(2)):
+        return None
+    # The tokens may have been reordered since they got their layout, which only a gradient or a shadow would show.
+    has_gradient = torch.is_grad_enabled() and any(tensor.requires_grad for tensor in call.tensors)
+    return layout if has_gradient or evaluates else None
+
+
+def _in_four_dimensions(mask: Tensor) -> Tensor:
+    return mask if mask.dim() == 4 else mask[(None,) * (4 - mask.dim())]
+
+
+def _is_large(call: Arguments, *, is_trial: bool) -> bool:
+    """Whether the call's work pays for the Python code around it. A check's few samples stand for a whole batch."""
+    num_samples, num_heads, num_queries, size = call.query.shape
+    work_per_sample = _WORK_PER_SCORE_AND_FEATURE * num_heads * num_queries * call.key.size(2) * size
+    if num_queries < _MIN_QUERIES or (num_samples * work_per_sample < cost.MIN_WORK and not is_trial):
+        return False
+    return native_attention() is not None or work_per_sample >= _MIN_PORTABLE_WORK * cost.MIN_WORK
+
+
+def _is_faster(call: Arguments, ranges: Ranges, mean_size: float | None = None) -> bool:
+    """Whether torch is expected to take longer. A caller that knows the ``mean_size`` of the ranges may give it."""
+    has_learned_bias = call.attn_mask is not None and call.attn_mask.requires_grad
+    if call.dropout_p or has_learned_bias:  # torch has no kernel for these, and keeps all scores
+        return True
+    share = (mean_size or ranges.mean_size()) / call.key.size(2)
+    if processor.current().has_apple_unit:
+        return share <= _MAX_SHARE_BESIDE_MATRIX_UNIT
+    has_faster_products = processor.current().product_speed(call.dtype) > 1
+    if native_attention() is None or has_faster_products or _suits_blocks_of_mkl(call):
+        return share <= _MAX_SHARE_IF_SLOWER
+    if not ranges.is_exact:
+        return share <= _MAX_SHARE_WITH_MASK
+    # Torch keeps a copy of a mask in floats for each call. Without one, its kernel is as good if nothing is left out.
+    return call.attn_mask is not None or share < 1
+
+
+def _suits_blocks_of_mkl(call: Arguments) -> bool:
+    """Whether the call is mostly large products, for which torch has a library that is tuned for this processor."""
+    _, _, num_keys, size = call.key.shape
+    is_large = size >= _LARGE_HEAD and num_keys * size >= _MANY_KEY_NUMBERS
+    return call.is_causal and is_large and processor.current().mkl_vendor == "GenuineIntel"

@@ -1,1 +1,0 @@
-"""Analyzes a batch for splitting and skipping: its samples, its padding, its tokens and its cost."""

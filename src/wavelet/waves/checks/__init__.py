@@ -1,1 +1,0 @@
-"""Shared by all checks: running the loss without side effects, comparing two runs, and scheduling the next check."""

@@ -1,1 +1,0 @@
-"""The fast kernel for convolutional networks."""

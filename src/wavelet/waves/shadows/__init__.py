@@ -1,1 +1,0 @@
-"""Verifying without a gradient that no result of an evaluation depends on skipped tokens."""

@@ -1,1 +1,0 @@
-"""Rewrites the operators of an unmodified forward, so that it skips the tokens that the loss does not need."""
