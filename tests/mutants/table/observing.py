@@ -54,9 +54,9 @@ MUTANTS = [
     ),
     Mutant(
         "observer-undo",
-        "engine/runner/attempts/forward_verification.py",
-        "self._observer.undo()",
-        "False",
+        "safety/state/saved_state.py",
+        "self._undo_writes():",
+        "False:",
         f"{OBSERVER_TESTS}::test_a_momentum_update_that_begins_later_is_applied_once[trimmed-through_data]",
     ),
     Mutant(
@@ -89,8 +89,8 @@ MUTANTS = [
     ),
     Mutant(
         "observer-measurement",
-        "engine/runner/budget/meter.py",
-        "stack.callback(observer.undo)",
+        "safety/checks/operator_observer.py",
+        "saved.add_write_log(self.undo)",
         "pass",
         f"{OBSERVER_TESTS}::test_measuring_memory_applies_no_momentum_update",
     ),
@@ -264,7 +264,7 @@ MUTANTS = [
     ),
     Mutant(
         "gradient-cache-after-undo",
-        "engine/runner/attempts/gradient.py",
+        "safety/state/saved_state.py",
         "clear_cached_weights()  # a backward",
         "pass  # a backward",
         f"{NO_TRACE}::test_cached_parametrizations_do_not_outlive_an_abandoned_attempt",

@@ -37,7 +37,7 @@ MUTANTS = [
     Mutant(
         "real-run-alarm",
         "engine/runner/audit/real_run.py",
-        "loss_state.new_values().keys() != reference.outcome.state.keys()",
+        "changed.keys() != reference.outcome.state.keys()",
         "False",
         f"{REAL_RUN}::test_an_alarm_that_only_the_outliers_set_off_does_not_count",
     ),

@@ -69,8 +69,8 @@ MUTANTS = [
     ),
     Mutant(
         "state-after-attempt",
-        "engine/runner/attempts/forward_verification.py",
-        "self._loss_state.restore()",
+        "safety/state/saved_state.py",
+        "self.loss_state.restore()",
         "pass",
         f"{ONCE}[closure_variable]",
     ),
@@ -104,9 +104,9 @@ MUTANTS = [
     ),
     Mutant(
         "batch-of-audit",
-        "engine/runner/attempts/gradient.py",
-        " or peers.is_local  # an audit's",
-        "  # an audit's",
+        "engine/runner/attempts/precautions.py",
+        "Risk.NONE if ddp_call is DdpCall.IN_FORWARD else",
+        "Risk.NONE if not bypasses_ddp else",
         f"{EDITED}::test_an_audited_batch_is_edited_once[second wave alone-rescaling]",
     ),
     Mutant(

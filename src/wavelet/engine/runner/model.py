@@ -34,6 +34,7 @@ from wavelet.exchange.tensor_parallel import is_tensor_parallel
 from wavelet.exchange.transport.fsdp import is_sharded, reshard
 from wavelet.model.compiling import are_any_compiled, compiled_forward
 from wavelet.model.module_tree import ModuleTree
+from wavelet.safety.state.rehearsal import LastSearch
 
 _BACKWARD_HOOK = Refusal(Code.HOOK, "a module has a backward hook, which expects the whole batch")
 _MOSTLY_FROZEN = 0.25
@@ -56,6 +57,7 @@ class Model:
         others: The modules outside the model that checks have seen the loss call, by their ids.
         need_for_one_call: The reason why the loss must run only once per batch, if an audit or a forward has found one.
         interference: Watches each batch for other threads and processes that keep the loss from being repeated.
+        last_search: What the loss reaches, from the choice of an attempt until that attempt begins.
 
     Raises:
         ValueError: ``trains`` is set, and no parameter requires a gradient.
@@ -69,6 +71,7 @@ class Model:
         self.others: WeakValueDictionary[int, nn.Module] = WeakValueDictionary()
         self.need_for_one_call: NeedForOneCall | None = None
         self.interference = Interference()
+        self.last_search = LastSearch()
         self.is_sharded = is_sharded(module)
         self.is_tensor_parallel = is_tensor_parallel(module)
         self.tree = ModuleTree(module)

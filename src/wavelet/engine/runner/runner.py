@@ -271,6 +271,7 @@ class Runner:
         for number in range(2 * _MAX_ATTEMPTS):
             attempt = None
             recovery.clean_up()
+            self._model.last_search.take()  # the user's code may have run since
             try:
                 if number == _MAX_ATTEMPTS:  # as after any fault of ours, the batch then runs plainly
                     raise AssertionError(f"{number} attempts at one batch have failed")
@@ -298,6 +299,8 @@ class Runner:
             except Exception as error:
                 if not recovery.prepare_retry(error, attempt):
                     raise
+            finally:
+                self._model.last_search.take()
         recovery.peers.abandon_choice()
         raise RuntimeError(
             "every attempt at this batch has failed, even without optimizations. The fault is Wavelet's, so please "

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence, Set
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 from torch import Tensor, nn
@@ -91,7 +91,12 @@ class FastPath:
     evaluates: bool = False
 
     def __post_init__(self) -> None:
-        self.ledger = Ledger(
+        self._kernels: Sequence[Kernel] = ()  # of the last forward
+
+    @cached_property
+    def ledger(self) -> Ledger:
+        """The record of this attempt. The copies that only lead to a choice never make one."""
+        return Ledger(
             self.parts,
             is_trial=self.is_trial,
             stand_ins=self.stand_ins,
@@ -100,7 +105,6 @@ class FastPath:
             has_dropout=self.has_dropout,
             evaluates=self.evaluates,
         )
-        self._kernels: Sequence[Kernel] = ()  # of the last forward
 
     @property
     def is_compared(self) -> bool:

@@ -45,8 +45,7 @@ from wavelet.model.writes import (
     written_by,
 )
 from wavelet.safety.checks.arrangements import KIND_OF_FUNCTION
-from wavelet.safety.state.loss_state import LossState
-from wavelet.safety.state.module_changes import ModuleChanges
+from wavelet.safety.state.saved_state import SavedState
 from wavelet.safety.state.snapshot import WriteLog
 
 BeforeCall = Callable[[Any, Any, dict[str, Any]], None]
@@ -108,8 +107,8 @@ class OperatorObserver:
     """Watches the forwards of one attempt or measurement.
 
     Args:
-        state: The snapshots of the modules whose parameters are watched.
-        loss_state: The state that the loss reaches, with the other tensors whose writes must be undone.
+        saved: The modules and the objects from before the forwards, whose tensors are watched. It gets the modules
+            that those objects hold, and the log of the writes.
         allows_backward: False interrupts a backward inside the loss, before it has changed any gradient.
         program: The calls that earlier forwards of this kind of batch have made. Any other call will make the engine
             abandon the attempt, so all its effects are kept undoable. With None, no call counts as new.
@@ -128,16 +127,17 @@ class OperatorObserver:
 
     def __init__(
         self,
-        state: ModuleChanges,
-        loss_state: LossState,
+        saved: SavedState,
         *,
         allows_backward: bool = True,
         program: Program | None = None,
         before_call: BeforeCall | None = None,
     ) -> None:
         self.before_call = before_call
-        self._state = state
-        self._loss_state = loss_state
+        self._state = saved.modules
+        self._loss_state = saved.loss_state
+        self._state.add_all(self._loss_state.modules)
+        saved.add_write_log(self.undo)
         self._allows_backward = allows_backward
         self._program = program
         self._log = WriteLog()

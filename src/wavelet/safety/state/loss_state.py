@@ -54,9 +54,9 @@ class LossState:
         large_arrays: The reached arrays that are too large to restore.
     """
 
-    def __init__(self, loss: Any, model: nn.Module | ModuleTree) -> None:
+    def __init__(self, loss: Any, model: nn.Module | ModuleTree, reach: Reach | None = None) -> None:
         self._tree = ModuleTree.of(model)
-        reach = Reach(loss, self._tree)
+        reach = reach or Reach(loss, self._tree)
         self._first_hook = next_hook_number()
         self._attributes = [(owner, dict(own_attributes(owner.value))) for owner in reach.owners]
         reached_modules = (value for _, value in reach.values if issubclass(type(value), nn.Module))
@@ -131,16 +131,8 @@ class LossState:
         yield from ((place, saved) for place, saved in self._saved if not place.are_same(place.read(), saved))
 
 
-def iterator_reached_by(loss: Any, model: nn.Module | ModuleTree) -> str:
-    """Return the name of an iterator that cannot be rewound, or an empty string.
-
-    Only an iterator whose class the user has defined can be rewound.
-    """
-    return iterator_in(Reach(loss, ModuleTree.of(model)))
-
-
 def iterator_in(reach: Reach) -> str:
-    """Return the name of a reached iterator that cannot be rewound, or an empty string."""
+    """Return the name of a reached iterator, or an empty string. One of a class of the user's can be rewound."""
     for name, value in reach.values:
         kind = type(value)
         if issubclass(kind, Iterator) and not issubclass(kind, _NO_SOURCES_OF_DATA) and not reach.users.define(kind):

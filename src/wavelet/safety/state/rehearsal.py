@@ -6,11 +6,10 @@ import threading
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext
-from typing import Any, NamedTuple
+from typing import Any
 
 from torch import nn
 
-from wavelet._utils._torch.autograd import clear_cached_weights
 from wavelet._utils._torch.draws import noticing_other_threads
 from wavelet._utils._torch.lookups import AwaitsUpdate
 from wavelet._utils._torch.parametrizations import without_setting_to_itself
@@ -18,25 +17,14 @@ from wavelet._utils.attributes import replaced_attributes
 from wavelet._utils.blame import delegate
 from wavelet._utils.phases import Phase, in_phase
 from wavelet._utils.text.warnings import without_recurring_warnings
-from wavelet.devices.device import Device, RandomState
+from wavelet.devices.device import Device
 from wavelet.devices.gradients import give_gradients, take_gradients
+from wavelet.model.module_tree import ModuleTree
 from wavelet.safety.state.large_data import reporting_writes
-from wavelet.safety.state.loss_state import LossState
-from wavelet.safety.state.module_changes import ModuleChanges
+from wavelet.safety.state.reach import Reach
+from wavelet.safety.state.saved_state import SavedState
 
 _this_thread = threading.local()
-
-
-class SavedState(NamedTuple):
-    """The snapshots that a `rehearsal` restores. They can also tell what has changed so far.
-
-    Args:
-        modules: The snapshots of the model and of the other modules that the loss calls.
-        loss_state: The snapshot of the variables and objects that the loss function reaches.
-    """
-
-    modules: ModuleChanges
-    loss_state: LossState
 
 
 @contextmanager
@@ -52,29 +40,55 @@ def rehearsal(
     for parameter in parameters:
         if isinstance(parameter, AwaitsUpdate):  # the update of the last batch is nothing to undo
             delegate(parameter.drain_engine)
-    loss_state = LossState(loss, model)
-    with noticing_other_threads(), reporting_writes(loss_state, model), loss_state:
-        modules = ModuleChanges(model, list(others))
-        random_state = RandomState(device)
+    _this_thread.num_rehearsals = _num_rehearsals() + 1
+    with noticing_other_threads():
+        saved = SavedState(device)
+        saved.capture_objects(loss, model)
+        saved.capture_modules(model, others)
         gradients = take_gradients(parameters)
-        try:
-            with (
-                replaced_attributes(_this_thread, is_in_rehearsal=True),
-                without_recurring_warnings(),
-                without_setting_to_itself(),
-                modules.watching() if watches else nullcontext(),
-            ):
-                yield SavedState(modules, loss_state)
-        finally:
-            modules.restore()
-            give_gradients(parameters, gradients)
-            random_state.restore()
-            clear_cached_weights()
+        with reporting_writes(saved.loss_state, model):
+            try:
+                with (
+                    replaced_attributes(_this_thread, is_in_rehearsal=True),
+                    without_recurring_warnings(),
+                    without_setting_to_itself(),
+                    saved.modules.watching() if watches else nullcontext(),
+                ):
+                    yield saved
+            finally:
+                saved.restore()
+                give_gradients(parameters, gradients)
 
 
 def is_in_rehearsal() -> bool:
     """Whether this thread is inside a `rehearsal`."""
     return getattr(_this_thread, "is_in_rehearsal", False)
+
+
+def _num_rehearsals() -> int:
+    return getattr(_this_thread, "num_rehearsals", 0)
+
+
+class LastSearch:
+    """Hands the search of the user's objects from the choice of an attempt to that attempt, so that one serves both.
+
+    Any call of the loss may leave other objects behind. So a `rehearsal` outdates the search, and an attempt takes it.
+    """
+
+    def __init__(self) -> None:
+        self._reach: Reach | None = None
+        self._num_rehearsals = 0
+
+    def search(self, loss: Any, tree: ModuleTree) -> Reach:
+        """Return what the engine's loss function reaches."""
+        self._reach = self.take() or Reach(loss, tree)
+        self._num_rehearsals = _num_rehearsals()
+        return self._reach
+
+    def take(self) -> Reach | None:
+        """Forget the search, and return it unless it is outdated."""
+        reach, self._reach = self._reach, None
+        return reach if reach is not None and self._num_rehearsals == _num_rehearsals() else None
 
 
 class CheckClock:

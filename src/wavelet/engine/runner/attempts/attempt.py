@@ -15,12 +15,15 @@ from typing import NamedTuple
 from wavelet._utils._torch.parametrizations import without_setting_to_itself
 from wavelet.decisions.refusal import Refusal, Refused
 from wavelet.engine.common.options import Options
+from wavelet.engine.runner.attempts.attempt_verifier import AttemptVerifier
 from wavelet.engine.runner.attempts.gradient import BatchGradient
+from wavelet.engine.runner.attempts.precautions import Precautions
 from wavelet.engine.runner.attempts.rollback import Rollback
 from wavelet.engine.runner.attempts.shares import GradientRequest
 from wavelet.engine.runner.choosing.choice import BatchChoice
 from wavelet.engine.runner.model import Model
 from wavelet.engine.runner.ranks.peers import Peers
+from wavelet.safety.state.saved_state import SavedState
 from wavelet.waves.executor import Executor
 
 
@@ -29,13 +32,15 @@ class Workspace(NamedTuple):
 
     Args:
         executor: Runs the forwards and backwards of a schedule, and owns the waves' threads.
-        rollback: Saves and restores the random state, the buffers and the model's counters.
+        rollback: Captures the random state, the buffers and the model's counters.
+        work_type: The class that gives the executor the forwards and backwards of an attempt.
     """
 
     model: Model
     options: Options
     executor: Executor
     rollback: Rollback
+    work_type: type[BatchGradient] = BatchGradient
 
 
 class Attempt:
@@ -46,6 +51,7 @@ class Attempt:
 
     Attributes:
         gradient: The work that the executor runs. It exists once the context has been entered.
+        saved: The state from before the attempt, which exists from then on too.
         has_begun: Whether the context has been entered.
         obstacle: The reason why the batch ran in one wave although its schedule has more, or None.
         was_sent: Whether the attempt was refused after other ranks had received its gradient, so that they need a
@@ -53,6 +59,7 @@ class Attempt:
     """
 
     gradient: BatchGradient
+    saved: SavedState
 
     def __init__(
         self,
@@ -75,12 +82,13 @@ class Attempt:
         self.obstacle: Refusal | None = None
 
     def __enter__(self) -> Attempt:
-        model, options, _, rollback = self.workspace
+        model, options, _, rollback, work_type = self.workspace
         self._peers.begin()  # on one rank too, where it moves an accumulated gradient into .grad
-        self._restore = rollback.prepare(restores_modules=self.choice.is_checked_split or self.choice.is_overlapped)
-        self.gradient = BatchGradient(
-            model, options, self.choice, self.request, self._peers, is_repeated=self._is_repeated
-        )
+        self.saved = rollback.prepare(restores_modules=self.choice.is_checked_split or self.choice.is_overlapped)
+        precautions = Precautions.of(model, options, self.choice, self._peers, is_repeated=self._is_repeated)
+        reach = model.last_search.take()
+        verifier = AttemptVerifier(model, options, self.choice, self.saved, reach) if precautions.verifies else None
+        self.gradient = work_type(model, options, self.choice, self.request, self._peers, precautions, verifier)
         self.has_begun = True
         return self
 
@@ -127,7 +135,7 @@ class Attempt:
 
     def _undo(self) -> None:
         self.gradient.undo()
-        self._restore()
+        self.saved.restore()
 
     def _undo_all_but_gradient(self) -> None:
         self.gradient.complete()

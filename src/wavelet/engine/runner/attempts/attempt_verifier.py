@@ -14,26 +14,33 @@ from wavelet.engine.runner.attempts.forward_verification import ForwardVerificat
 from wavelet.engine.runner.choosing.choice import BatchChoice
 from wavelet.engine.runner.features.interface import FinishedForward
 from wavelet.engine.runner.model import Model
+from wavelet.model.compiling import has_compiled_parts
 from wavelet.model.graph import Graph
 from wavelet.model.program import NewProgram
 from wavelet.optimizations.microbatches.microbatch import Result
 from wavelet.optimizations.skipping.experts import require_reached_experts
+from wavelet.safety.state.reach import Reach
+from wavelet.safety.state.saved_state import SavedState
 
 _COMMUNICATES = Refusal(Code.COMMUNICATES, "the loss communicates with other ranks", scope=Scope.THIS_BATCH)
 
 
 class AttemptVerifier:
-    """Verifies an attempt that may have to be repeated, and restores the modules if it is.
+    """Verifies an attempt that may have to be repeated.
 
     Args:
         choice: The attempt's microbatches and features. Its ``program`` lists the calls that audits have seen, and its
             ``ledger`` records what the fast path does.
+        saved: The attempt's saved state, to which the modules and the user's objects are added.
+        reach: The search for those objects that the choice has made, or None.
 
     Attributes:
         alarms: Failure flags that are held in tensors. CPU flags take effect at once, and GPU flags are read together.
     """
 
-    def __init__(self, model: Model, options: Options, choice: BatchChoice) -> None:
+    def __init__(
+        self, model: Model, options: Options, choice: BatchChoice, saved: SavedState, reach: Reach | None
+    ) -> None:
         self._model = model
         self._choice = choice
         self._new_program: Refusal | None = None
@@ -41,13 +48,15 @@ class AttemptVerifier:
         self._ledger = choice.ledger
         self.alarms = Alarms() if self._ledger is None else self._ledger.alarms
         has_budget = options.memory_limit is not None  # a budget repeats even a plain forward that takes a new path
+        restores_model = any(feature.restores_model for feature in choice.features)
+        others = list(model.others.values())
+        saved.capture_modules(model.tree, others, covers_model=has_budget or restores_model or choice.is_checked_split)
+        saved.capture_objects(options.loss, model.tree, reach)
         self._verification = ForwardVerification(
             model.tree,
-            list(model.others.values()),
+            saved,
             choice.split.verdict,
-            is_compiled=model.is_compiled(),
-            loss=options.loss,
-            covers_model=has_budget or any(feature.restores_model for feature in choice.features),
+            is_compiled=model.is_compiled() or any(map(has_compiled_parts, others)),
             has_mode=self._ledger is not None,
             alarms=self.alarms,
             program=choice.program if choice.refuses_new_program else None,
@@ -161,8 +170,7 @@ class AttemptVerifier:
         if was_called:  # the loss function has caught the exception
             refuse()
 
-    def undo(self) -> None:
-        """Restore the modules, and note the written modules outside the model, so that later runs save them first."""
+    def note_written_modules(self) -> None:
+        """Before the attempt is undone, note the written modules outside the model, so that later runs save them."""
         for module in self._verification.written_others():
             self._model.note_outside(module)
-        self._verification.undo()

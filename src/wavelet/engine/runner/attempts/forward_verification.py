@@ -14,10 +14,10 @@ microbatch, the attempt is undone, and the batch is checked again with both term
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence, Set
+from collections.abc import Callable, Iterator, Set
 from contextlib import contextmanager, nullcontext
 from functools import partial
-from typing import Any, NoReturn
+from typing import NoReturn
 
 from torch import Tensor, nn
 
@@ -25,7 +25,6 @@ from wavelet._utils._torch.tensors import without_dispatch_modes
 from wavelet._utils.text.warnings import ScheduleWarning, warn
 from wavelet.decisions.refusal import Code, NeedForOneCall, Refusal, Refused, Scope
 from wavelet.devices.host import Alarms
-from wavelet.model.compiling import has_compiled_parts
 from wavelet.model.graph import Graph
 from wavelet.model.module_tree import ModuleTree
 from wavelet.model.outputs import without_caches
@@ -38,8 +37,8 @@ from wavelet.optimizations.microbatches.verdict import Verdict
 from wavelet.safety.checks.history import require_checked_operators
 from wavelet.safety.checks.operator_observer import BeforeCall, OperatorObserver
 from wavelet.safety.checks.sandbox import refusing_replays
-from wavelet.safety.state.loss_state import LossState
-from wavelet.safety.state.module_changes import ModuleChanges, first_other_change
+from wavelet.safety.state.module_changes import first_other_change
+from wavelet.safety.state.saved_state import SavedState
 
 
 class ForwardVerification:
@@ -47,11 +46,9 @@ class ForwardVerification:
 
     Args:
         tree: The cached module tree of the engine's model.
-        others: The modules outside the model that the loss is known to call.
+        saved: The modules and the objects as they were before the attempt. It gets the log of the writes.
         verdict: The result of the check that allows the split; None for a whole batch or a split that the user forced.
-        is_compiled: Whether the model's forward is compiled.
-        loss: The loss function, if the modules and the state that it reaches are to be restored too.
-        covers_model: Whether to restore the model's own modules even without a ``verdict``.
+        is_compiled: Whether any module that the loss is known to call is compiled.
         has_mode: Whether the fast path's mode surrounds the forwards.
         alarms: The collector of conditions that are computed on a GPU and read later.
         program: The calls that earlier forwards have made. The effects of any other call are kept undoable.
@@ -61,31 +58,27 @@ class ForwardVerification:
     def __init__(
         self,
         tree: ModuleTree,
-        others: Sequence[nn.Module],
+        saved: SavedState,
         verdict: Verdict | None,
         *,
         is_compiled: bool,
-        loss: Any = None,
-        covers_model: bool = False,
-        has_mode: bool = False,
-        alarms: Alarms | None = None,
-        program: Program | None = None,
-        before_call: BeforeCall | None = None,
+        has_mode: bool,
+        alarms: Alarms,
+        program: Program | None,
+        before_call: BeforeCall | None,
     ) -> None:
         self._tree = tree
         self._verdict = verdict
-        self._alarms = alarms or Alarms()
+        self._alarms = alarms
         self._leaks = Leaks()
         self._has_leak_alarm = False
         self._has_leaked = False
-        self._state = ModuleChanges(tree, others, covers_model=covers_model or verdict is not None)
-        self._loss_state = LossState(loss, tree)
-        self._state.add_all(self._loss_state.modules)
+        self._state, self._loss_state = saved.modules, saved.loss_state
         self._observer = OperatorObserver(
-            self._state, self._loss_state, allows_backward=verdict is None, program=program, before_call=before_call
+            saved, allows_backward=verdict is None, program=program, before_call=before_call
         )
         self._has_mode = has_mode
-        self._is_compiled = is_compiled or any(map(has_compiled_parts, others))
+        self._is_compiled = is_compiled
         form = verdict.evidence.form if verdict else None
         self._coefficients = Coefficients(form) if form else None
 
@@ -210,14 +203,6 @@ class ForwardVerification:
             "which may differ from the plain loop's. Later batches keep their padding.",
             ScheduleWarning,
         )
-
-    def undo(self) -> None:
-        """Restore the modules, their parameters and the loss's own state, after the attempt was abandoned."""
-        # The earliest values must win. A module that was added later may have been written before its snapshot.
-        self._state.restore()
-        if self._observer.undo():
-            self._state.restore(only_known=True)
-        self._loss_state.restore()
 
     def written_others(self) -> list[nn.Module]:
         """Return the modules outside the model, if the forwards have written to any parameter or buffer."""

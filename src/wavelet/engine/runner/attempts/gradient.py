@@ -1,7 +1,7 @@
 """Computes the gradient of one attempt at a batch, as the forwards and backwards that the executor runs.
 
 1. An attempt that may fail sets the earlier gradients aside, so that abandoning it loses only this batch. Any other
-   adds to them directly, as the plain loop does.
+   adds to them directly, as the plain loop does. `precautions` has the cases.
 2. Forwards that may have to be repeated bypass DDP. It is called once afterwards, on the loss of all of them.
 3. Once other ranks have begun to get the gradient, the attempt can no longer simply be repeated.
 
@@ -26,6 +26,7 @@ from wavelet.devices import move
 from wavelet.devices.host import Alarms
 from wavelet.engine.common.options import Options
 from wavelet.engine.runner.attempts.attempt_verifier import AttemptVerifier
+from wavelet.engine.runner.attempts.precautions import DdpCall, Precautions, Risk
 from wavelet.engine.runner.attempts.rollback import EarlierGradients
 from wavelet.engine.runner.attempts.shares import GradientRequest, Shares
 from wavelet.engine.runner.choosing.choice import BatchChoice
@@ -54,11 +55,10 @@ class BatchGradient:
         choice: The microbatches, the schedule and the features of the attempt.
         request: The factor by which the caller wants the gradient multiplied.
         peers: The attempt's communication with other ranks.
-        is_repeated: Whether an earlier attempt at this batch has failed.
+        verifier: Verifies each forward; None if the ``precautions`` need none.
 
     Attributes:
         shares: The microbatches' results. After the last forward it has the whole batch's loss, outputs and factor.
-        direct: Whether the gradients of large weights are computed apart from autograd, directly into ``.grad``.
         is_spoiled: Whether a backward has begun to add to the earlier gradients.
         is_shared: Whether other ranks have begun to receive the gradient.
     """
@@ -70,8 +70,8 @@ class BatchGradient:
         choice: BatchChoice,
         request: GradientRequest,
         peers: Peers,
-        *,
-        is_repeated: bool = False,
+        precautions: Precautions,
+        verifier: AttemptVerifier | None,
     ) -> None:
         self._model = model
         self._options = options
@@ -79,63 +79,42 @@ class BatchGradient:
         self._split = choice.split
         self._request = request
         self._peers = peers
-        self._has_budget = options.memory_limit is not None
-        bypasses_ddp = any(feature.bypasses_ddp for feature in choice.features)
-        changes_bits = choice.schedule.waves > 1 or choice.is_verified or choice.ledger is not None
-        self._may_be_abandoned = choice.is_verified or not choice.split.is_whole
-        may_fail = self._has_budget or self._may_be_abandoned
-        self._may_be_repeated = may_fail or bypasses_ddp or peers.is_local  # an audit's attempt is local
-
-        self.direct = changes_bits and not model.communicates
+        self._precautions = precautions
+        self._verifier = verifier
+        self._bypassed: list[tuple[nn.Module, bool]] = []  # each call of a DDP wrapper, with its grad mode
+        self._earlier = EarlierGradients()
+        self._is_kept_apart = precautions.keeps_apart  # until DDP needs the sum
+        self.direct = precautions.direct
         self.is_bounded = choice.is_bounded
         self.on_complete = peers.on_complete()
-        self._bypasses_ddp = bypasses_ddp or peers.is_local
-        self._bypassed: list[tuple[nn.Module, bool]] = []
-        self._reduces_each_backward = bool(model.sharded_modules()) if self._bypasses_ddp else model.communicates
-        self.is_shared = self._reduces_each_backward and not peers.is_local
+        self.is_shared = precautions.reduces_each_backward and precautions.ddp_call is not DdpCall.NEVER
         self.is_spoiled = False
-
-        self.shares = Shares(choice.split, request, is_averaged_at_once=self._reduces_each_backward)
-        self._verifier = AttemptVerifier(model, options, choice) if may_fail or bypasses_ddp or self.direct else None
-        self._earlier = EarlierGradients()
-        self._keeps_apart = (may_fail and not choice.is_overlapped) or (is_repeated and not model.communicates)
-        if (self._keeps_apart or request.scales_own) and not options.tuning.evaluates:
-            self._earlier.set_aside(model.parameters)
+        self.shares = Shares(choice.split, request, is_averaged_at_once=precautions.reduces_each_backward)
+        self._set_earlier_gradients_aside()
 
     def forward(self, index: int, turns: Turns) -> Forwarded:
         """Run the forward of a microbatch. Raises `Refused` if the loss has done something that no check has seen."""
         split, choice = self._split, self._choice
         microbatch = split.microbatches[index]
         is_last = index == len(split.microbatches) - 1
-        is_forced = split.is_forced
         if not split.is_whole:
             clear_cached_weights()  # microbatches would share their nodes
-        partial = self._earlier.take_partial() if is_forced else {}
+        partial = self._earlier.take_partial() if split.is_forced else {}
 
         loss, weight, outputs, watcher = self._run_loss(microbatch.batch, index, turns)
         result = Result(microbatch, loss.detach(), self._reported(microbatch, loss, weight), outputs)
         forward = FinishedForward(loss, choice.features, split.is_whole, is_last)
         result = self._verified(forward, result)
-        graph = forward.graph if self._may_be_abandoned or self.direct or self.on_complete else None
-        factor = self.shares.add(result, weight)
-        if self._options.tuning.evaluates:
-            return Forwarded(None, None, watcher)
-
-        # A check would have refused a backward inside the loss, but any other forward may have run one.
-        if is_forced or (split.is_whole and self._request.scales_own):
-            self._earlier.scale_own(factor, self._request.multiplier, partial)
-        if not factor and not self._needs_backward_of_zero(is_last=is_last):
-            return Forwarded(None, None, watcher)
-        return Forwarded(self._scaled(loss, factor), graph, watcher, self._against_second_wave(graph))
+        return self._for_backward(forward, self.shares.add(result, weight), partial, watcher)
 
     def last_loss(self, loss: Tensor) -> Tensor:
         """Return what the last backward starts from. DDP sees the joined microbatches here, as one forward."""
         self._peers.inspect(loss)
-        if self._model.wrappers and not self._peers.is_local:
+        if self._model.wrappers and self._precautions.ddp_call is not DdpCall.NEVER:
             self.is_shared = True
         if self._bypassed:  # DDP reduces all of .grad during the backward, so it must be final by then
             loss = loss * self.shares.correction
-            self._keeps_apart = False
+            self._is_kept_apart = False
             self._earlier.put_back()
         for wrapper, had_gradients in self._bypassed:
             with torch.set_grad_enabled(had_gradients):
@@ -146,13 +125,11 @@ class BatchGradient:
 
     def last_backward(self) -> AbstractContextManager[Any]:
         """Surround the last backward. Under a budget nothing is sent before it has succeeded."""
-        if self._options.tuning.evaluates:
-            return nullcontext()
-        if self._peers.sends and not self._has_budget:
+        if self._peers.sends and self._options.memory_limit is None:
             self.is_shared = True
         # DDP averages what .grad holds, which must include what was accumulated under no_sync().
-        is_reduced_by_ddp = self._reduces_each_backward and bool(self._model.wrappers)
-        if is_reduced_by_ddp or not self._keeps_apart:
+        is_reduced_by_ddp = self._precautions.reduces_each_backward and bool(self._model.wrappers)
+        if is_reduced_by_ddp or not self._is_kept_apart:
             self.complete()
             self.is_spoiled = True
         return self._peers.last_backward(self.complete)
@@ -176,27 +153,43 @@ class BatchGradient:
         self._earlier.merge(self.shares.correction, tensors)
 
     def undo(self) -> None:
-        """Drop the gradients that `complete` has not merged yet, and restore the modules."""
+        """Drop the gradients that `complete` has not merged yet."""
         self._earlier.put_back()
         if self._verifier is not None:
-            self._verifier.undo()
-            clear_cached_weights()  # a backward may have freed their graphs
+            self._verifier.note_written_modules()
+
+    def _set_earlier_gradients_aside(self) -> None:
+        if self._is_kept_apart or self._request.scales_own:
+            self._earlier.set_aside(self._model.parameters)
+
+    def _for_backward(
+        self, forward: FinishedForward, factor: float, partial: dict[int, Tensor | None], watcher: Watcher
+    ) -> Forwarded:
+        """Weigh a verified forward by ``factor``. ``partial`` has what earlier forced microbatches have accumulated."""
+        needs_graph = self._precautions.risk is Risk.REFUSAL or self.direct or self.on_complete
+        graph = forward.graph if needs_graph else None
+        # A check would have refused a backward inside the loss, but any other forward may have run one.
+        if self._split.is_forced or (forward.is_whole and self._request.scales_own):
+            self._earlier.scale_own(factor, self._request.multiplier, partial)
+        if not factor and not self._needs_backward_of_zero(is_last=forward.is_last):
+            return Forwarded(None, None, watcher)
+        return Forwarded(self._scaled(forward.loss, factor), graph, watcher, self._against_second_wave(graph))
 
     def _run_loss(
         self, batch: Any, index: int, turns: Turns
     ) -> tuple[Tensor, float | None, Mapping[str, Any], Watcher]:
         """Call the loss function inside all of the attempt's features."""
-        choice = self._choice
+        choice, ddp_call = self._choice, self._precautions.ddp_call
         if choice.prepare is not None:
             choice.prepare()
-        if self._may_be_repeated:
+        if self._precautions.risk >= Risk.ERROR:
             # A loss function may change its batch, as by popping the labels, and a repeat needs it as it was.
             batch = move(batch, None, copy=True)
         self._bypassed.clear()
-        bypassed = None if self._peers.is_local else self._bypassed
+        bypassed = None if ddp_call is DdpCall.NEVER else self._bypassed
         with (
             choice.watch(index, turns) as watcher,
-            self._model.without_ddp(bypassed) if self._bypasses_ddp else nullcontext(),
+            nullcontext() if ddp_call is DdpCall.IN_FORWARD else self._model.without_ddp(bypassed),
             nullcontext() if self._verifier is None else self._verifier.forward(),
             ExitStack() as features,
         ):
@@ -210,7 +203,8 @@ class BatchGradient:
         """Return the result of a forward once it has passed all verifications."""
         if self._verifier is None:
             return result
-        is_real = self._may_be_abandoned and not self._peers.is_local  # unlike an audit's forward
+        may_be_refused = self._precautions.risk is Risk.REFUSAL
+        is_real = may_be_refused and not self._peers.is_local  # unlike an audit's forward
         if is_real:
             self._verifier.require_repeatable_loss(hides_gradients=not forward.is_whole or self._earlier.hides_any())
         result = self._verifier.after_forward(forward, result)
@@ -218,7 +212,7 @@ class BatchGradient:
             self._verifier.require_nothing_to_broadcast()
         if is_real:
             self._verifier.after_real_forward(forward.graph, is_last=forward.is_last)
-        if self._may_be_abandoned and self._keeps_apart:
+        if may_be_refused and self._is_kept_apart:
             self._earlier.set_aside(forward.graph.leaves.values())  # the loss may train tensors outside the model
         self._verifier.require_audited()
         return result
@@ -233,7 +227,7 @@ class BatchGradient:
 
     def _needs_backward_of_zero(self, *, is_last: bool) -> bool:
         """Whether a microbatch that counts for nothing must still run its backward, for the other ranks' sake."""
-        if self._reduces_each_backward:
+        if self._precautions.reduces_each_backward:
             return True
         # FSDP reduces only the gradients that exist, so a rank with nothing to learn from must still make zeros.
         return self._model.is_sharded and is_last and not self.shares.has_earlier_share()

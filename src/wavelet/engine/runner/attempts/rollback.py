@@ -7,17 +7,17 @@ find the attributes that forwards change, such as a count of steps. Later batche
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from wavelet.devices import Device
-from wavelet.devices.device import RandomState
 from wavelet.devices.gradients import add_, multiply_
 from wavelet.engine.runner.model import Model
 from wavelet.model.buffers_and_attributes import ABSENT, Slot, write
+from wavelet.safety.state.saved_state import SavedState
 from wavelet.safety.state.snapshot import Snapshot
 
 _WATCHED_BATCHES = 2
@@ -25,7 +25,7 @@ _WATCHED_BATCHES = 2
 
 
 class Rollback:
-    """Saves and restores the random state, the buffers, and the plain attributes that the first forwards changed."""
+    """Knows which buffers and plain attributes forwards change, and begins the `SavedState` of each attempt."""
 
     def __init__(self, model: Model, device: Device) -> None:
         self._model = model
@@ -35,33 +35,25 @@ class Rollback:
         self._snapshot: Snapshot | None = None
         self._num_batches = 0
 
-    def prepare(self, *, restores_modules: bool) -> Callable[[], None]:
-        """Return a function that restores the random state and the model as they are now.
+    def prepare(self, *, restores_modules: bool) -> SavedState:
+        """Capture the random state, and the model's counters and buffers.
 
-        ``restores_modules`` says that the attempt restores the modules by itself, so they need no copy here.
+        ``restores_modules`` says that the attempt captures the modules by itself, so they need no copy here.
         """
         model = self._model
-        random_state = RandomState(self._device)
-        counters = self._counter_values()
+        saved = SavedState(self._device)
         covers_modules = not restores_modules and not model.is_lazy
-        covers_buffers = covers_modules and len(model.buffers) > 0
-        if covers_buffers:
+        if covers_modules and len(model.buffers) > 0:
             if len(self._saved_buffers) != len(model.buffers):
                 self._saved_buffers = [None] * len(model.buffers)
-            model.buffers.save(self._saved_buffers)
+            saved.capture_buffers(model.buffers, self._saved_buffers)
         snapshot = None
         if covers_modules and self._num_batches < _WATCHED_BATCHES:
             snapshot = Snapshot((("", module) for module in model.modules), tensors=False)
         self._snapshot = snapshot
-
-        def restore() -> None:
-            random_state.restore()
-            newly_changed = {} if snapshot is None else snapshot.changed_counters()
-            write(counters | newly_changed, model.modules)
-            if covers_buffers:
-                model.buffers.load(self._saved_buffers)
-
-        return restore
+        counters = self._counter_values()
+        saved.add_counters(lambda: counters | ({} if snapshot is None else snapshot.changed_counters()), model.modules)
+        return saved
 
     def commit(self) -> None:
         """Note that the attempt since the last `prepare` has succeeded, and which attributes it has changed."""

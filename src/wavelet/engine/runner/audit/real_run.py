@@ -17,8 +17,6 @@ from wavelet.engine.runner.audit.runs import Reference, outcome_of
 from wavelet.engine.runner.choosing.choice import BatchChoice
 from wavelet.engine.runner.context import BatchContext
 from wavelet.model.program import NewProgram
-from wavelet.safety.state.loss_state import LossState
-from wavelet.safety.state.module_changes import ModuleChanges
 
 
 def can_be_compared(choice: BatchChoice, context: BatchContext, reference: Reference) -> bool:
@@ -68,17 +66,16 @@ def commit_if_equal(attempt: Attempt, baseline: Baseline) -> Difference | None:
 
 
 def _run_and_compare(attempt: Attempt, baseline: Baseline) -> Difference | None:
-    model, reference = attempt.workspace.model, baseline.reference
-    modules = ModuleChanges(model.module, reference.others)
-    loss_state = LossState(attempt.workspace.options.loss, model.module)
+    reference = baseline.reference
     with attempt:
         attempt.run()
         attempt.verify()
         if not attempt.gradient.shares.factor:  # the batch has no weight, and so no gradient to compare
             return None
-        if loss_state.new_values().keys() != reference.outcome.state.keys():  # an outlier may have set off an alarm
+        changed = attempt.saved.loss_state.new_values()
+        if changed.keys() != reference.outcome.state.keys():  # an outlier may have set off an alarm
             return None
-        found = _at_scale_of_reference(outcome_of(attempt, reference, modules, loss_state), attempt)
+        found = _at_scale_of_reference(outcome_of(attempt, reference, attempt.saved), attempt)
         if not baseline.is_within_tolerance(found):
             return None
         difference = baseline.difference(attempt, found)

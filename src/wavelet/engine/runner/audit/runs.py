@@ -45,9 +45,8 @@ from wavelet.safety.checks.projection import Projection, projected, projector
 from wavelet.safety.checks.rounding import OtherRounding
 from wavelet.safety.checks.sandbox import Sandbox
 from wavelet.safety.checks.stand_ins import StandIns
-from wavelet.safety.state.loss_state import LossState
-from wavelet.safety.state.module_changes import ModuleChanges
 from wavelet.safety.state.rehearsal import rehearsal
+from wavelet.safety.state.saved_state import SavedState
 from wavelet.waves.executor import without_autocast
 
 
@@ -101,7 +100,8 @@ def run_plainly(
     with ExitStack() as stack:
         stack.callback(activations.close)
         stack.enter_context(model.without_ddp())
-        sandbox, state, loss_state = stack.enter_context(traceless(workspace, device, model.others.values()))
+        sandbox, saved = stack.enter_context(traceless(workspace, device, model.others.values()))
+        state, loss_state = saved.modules, saved.loss_state
         if rounding is not None:  # inside the sandbox, it sees each product in the precision that the loss asks for
             stack.enter_context(rounding)
         state.add_all(loss_state.modules)
@@ -177,14 +177,14 @@ def run_candidate(attempt: Attempt, device: Device, reference: Reference) -> Bat
     with ExitStack() as stack:
         # The attempt watches the calls of modules itself, and there can be only one watcher.
         isolation = traceless(attempt.workspace, device, reference.others, watches=False)
-        sandbox, modules, loss_state = stack.enter_context(isolation)
+        sandbox, saved = stack.enter_context(isolation)
         sandbox.end_forward()  # the attempt has backwards of its own
         sandbox.ignore_gradients_of(reference.trained)
         stack.enter_context(_without_gradients(reference.trained))
         stack.enter_context(attempt)
         attempt.run()
         attempt.gradient.complete()
-        outcome = outcome_of(attempt, reference, modules, loss_state)
+        outcome = outcome_of(attempt, reference, saved)
         if outcome.has_stand_ins and not outcome.is_finite:  # a NaN at the padding would pass for a gradient there
             text = "the values that stand in for skipped tokens make the loss or its gradient infinite or NaN"
             assert attempt.choice.skipper is not None
@@ -193,7 +193,7 @@ def run_candidate(attempt: Attempt, device: Device, reference: Reference) -> Bat
         return outcome
 
 
-def outcome_of(attempt: Attempt, reference: Reference, modules: ModuleChanges, loss_state: LossState) -> BatchOutcome:
+def outcome_of(attempt: Attempt, reference: Reference, saved: SavedState) -> BatchOutcome:
     """Return the results of an attempt that has just run, given the state from before it."""
     model = attempt.workspace.model
     shares = attempt.gradient.shares
@@ -204,9 +204,9 @@ def outcome_of(attempt: Attempt, reference: Reference, modules: ModuleChanges, l
     paddings = () if ledger is None else ledger.paddings
     is_one_call = not any(feature.splits for feature in attempt.choice.features)
     skips_in_one_call = is_one_call and attempt.choice.skips  # microbatches are known to leave another state
-    state = kept_outputs(loss_state.new_values(), None) if skips_in_one_call else {}
+    state = kept_outputs(saved.loss_state.new_values(), None) if skips_in_one_call else {}
     may_keep_values = attempt.choice.split.is_whole and attempt.choice.skips and not model.sharded_modules()
-    attributes = kept_attributes(modules.changes(), None) if may_keep_values else None
+    attributes = kept_attributes(saved.modules.changes(), None) if may_keep_values else None
     gradient = projection_of(reference.trained)
     loss = shares.loss().item()
     has_image_kernels = ledger is not None and not IMAGE_KERNELS.isdisjoint(ledger.used)
@@ -216,7 +216,7 @@ def outcome_of(attempt: Attempt, reference: Reference, modules: ModuleChanges, l
 @contextmanager
 def traceless(
     workspace: Workspace, device: Device, others: Iterable[nn.Module], *, watches: bool = True
-) -> Iterator[tuple[Sandbox, ModuleChanges, LossState]]:
+) -> Iterator[tuple[Sandbox, SavedState]]:
     """Surround a run of an audit, which is a `rehearsal` in a sandbox and without the other ranks.
 
     Afterwards the model's modules are restored, and so are the ``others`` that the loss is known to call, such as a
@@ -236,7 +236,7 @@ def traceless(
         stack.enter_context(sandbox)
         if has_other_ranks():
             stack.enter_context(LocalCollectives(varies=is_gathering))
-        yield sandbox, saved.modules, saved.loss_state
+        yield sandbox, saved
 
 
 def _without_masks(model: Model) -> AbstractContextManager[Any]:

@@ -278,10 +278,7 @@ class Meter(CheckClock):
         isolation = rehearsal(
             model.module, self._device, self._options.loss, model.others.values(), watches=not is_compiled
         )
-        state, loss_state = stack.enter_context(isolation)
-        state.add_all(loss_state.modules)
-        observer = OperatorObserver(state, loss_state)
-        stack.callback(observer.undo)
+        observer = OperatorObserver(stack.enter_context(isolation))
         if not is_compiled:  # a dispatch mode would make the model run uncompiled
             stack.enter_context(asserting_on_host(model.device))
         if has_other_ranks() and not is_compiled:  # the other ranks may not be measuring

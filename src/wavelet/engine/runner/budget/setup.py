@@ -12,12 +12,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from wavelet._utils._torch.autograd import clear_cached_weights
 from wavelet._utils._torch.compiler import eager
 from wavelet.batch.rows import Rows
 from wavelet.decisions.faults import is_own_fault
 from wavelet.devices import Device, move
-from wavelet.devices.device import RandomState
 from wavelet.engine.common.options import Options
 from wavelet.engine.runner.loss import run_loss
 from wavelet.engine.runner.model import Model
@@ -25,6 +23,7 @@ from wavelet.model.buffers_and_attributes import Slot
 from wavelet.safety.checks.sandbox import DroppedActivations, Sandbox
 from wavelet.safety.state.module_changes import ModuleChanges
 from wavelet.safety.state.rehearsal import rehearsal
+from wavelet.safety.state.saved_state import SavedState
 from wavelet.safety.state.snapshot import Snapshot
 
 _SIMPLE = (bool, int, float, str, type(None))
@@ -63,13 +62,11 @@ def set_up(model: Model, device: Device, options: Options, rows: Rows) -> bool:
             raise
         return False  # the check has met the same error, and reports it
 
-    random_state = RandomState(device)
-    outside = ModuleChanges(module, others, covers_model=False)
-    with outside.watching():
+    outside = SavedState(device)
+    outside.capture_modules(module, others, covers_model=False)
+    with outside.modules.watching():
         forward(first_two)
     outside.restore()
-    random_state.restore()
-    clear_cached_weights()
     return True
 
 

@@ -42,7 +42,7 @@ from wavelet.optimizations.microbatches.splitter import Splitter
 from wavelet.optimizations.microbatches.verdict import Verdict
 from wavelet.optimizations.skipping.fast_path import FastPath
 from wavelet.optimizations.skipping.verdict import SkipVerdict
-from wavelet.safety.state.loss_state import iterator_reached_by
+from wavelet.safety.state.loss_state import iterator_in
 from wavelet.safety.state.module_changes import CALLS_DDP
 from wavelet.waves import schedules
 from wavelet.waves.schedules import Schedule
@@ -410,7 +410,8 @@ class Chooser:
 
     def _against_repeated_calls(self) -> Refusal | None:
         """Return a refusal if a call of the loss cannot be undone, unless the options need several. Warn once."""
-        if self._guard is None and (name := iterator_reached_by(self._options.loss, self._model.tree)):
+        search = self._model.last_search.search
+        if self._guard is None and (name := iterator_in(search(self._options.loss, self._model.tree))):
             text = f"the loss uses the iterator {name!r}, which cannot be rewound"
             remedy = "Take its items outside the loss, and add them to the batch"
         elif self._model.need_for_one_call is not None:

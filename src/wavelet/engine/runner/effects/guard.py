@@ -92,7 +92,7 @@ class EffectGuard:
         if not self.effect and context.number != self._searched_batch:
             self._searched_batch = context.number
             context.model.tree.update()
-            reach = Reach(WrappedLoss(self._loss, self.user_code), context.model.tree)
+            reach = context.model.last_search.search(WrappedLoss(self._loss, self.user_code), context.model.tree)
             self.effect = _effect_in(reach, context.model.module)
             if not self.effect:
                 self._is_write_new = not self._unrestored_write

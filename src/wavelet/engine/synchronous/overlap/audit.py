@@ -34,7 +34,7 @@ def measure_cost(workspace: Workspace, device: Device, context: BatchContext) ->
     model = workspace.model
     dropped = DroppedActivations(model.module)
     try:
-        with traceless(workspace, device, model.others.values()) as (sandbox, _, _), dropped:
+        with traceless(workspace, device, model.others.values()) as (sandbox, _), dropped:
             run_loss(model, workspace.options, move(context.batch, None, copy=True))
     except Refused as error:
         # A loss that calls autograd, as for a gradient penalty, has done most of its work by then.
@@ -87,7 +87,7 @@ def _outcomes(
     ]
     work = OverlappedBatches(workspace, streams, trials, direct=schedule.waves > 1)
     # The attempts watch the calls of modules themselves, and there can be only one watcher.
-    with traceless(workspace, device, model.others.values(), watches=False) as (sandbox, _, _), work:
+    with traceless(workspace, device, model.others.values(), watches=False) as (sandbox, _), work:
         sandbox.end_forward()
         sandbox.ignore_gradients_of(model.parameters)
         work.run(schedule)
