@@ -28,6 +28,7 @@ from wavelet._utils._torch import processor
 from wavelet.batch.arithmetic import Arithmetic
 from wavelet.batch.operator_counts import OperatorCounts
 from wavelet.batch.shapes import shapes_in
+from wavelet.decisions.purpose import TRAINING, Purpose
 from wavelet.devices import tensors_in
 
 MIN_WORK = 1.5e6
@@ -178,13 +179,10 @@ class Cost(NamedTuple):
         """Whether a second wave gains nothing even if it has another whole batch, which adds no operators."""
         return elements * self.per_element >= _SATURATING_BESIDE_ANOTHER * threads * self.operators
 
-    def pays_to_skip(self, elements: float, computed: float, threads: int, *, evaluates: bool = False) -> bool:
-        """Whether computing only the share ``computed`` of a whole batch saves more than skipping's host time.
-
-        ``evaluates`` says that the batch runs without gradients, and so has no backward.
-        """
+    def pays_to_skip(self, elements: float, computed: float, threads: int, purpose: Purpose = TRAINING) -> bool:
+        """Whether computing only the share ``computed`` of a whole batch saves more than skipping's host time."""
         host_work = _REWRITING * MIN_WORK * (self.operators + _AROUND_THE_FORWARD) * threads
-        if evaluates:  # the host takes as long as in training, but no backward gains
+        if not purpose.has_gradient:  # the host takes as long as in training, but no backward gains
             host_work *= 1 + _BACKWARD_WORK
         return (1 - computed) * elements * self.per_element >= host_work
 

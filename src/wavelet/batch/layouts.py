@@ -24,14 +24,10 @@ from torch import Tensor
 from wavelet.batch import sharing
 from wavelet.batch.padding import FindSides, Side, is_readable_sequence, may_be_ids, may_be_mask
 from wavelet.batch.rows import fields_of
+from wavelet.decisions.purpose import TRAINING, Purpose
 from wavelet.devices.host import describes_samples, on_host, send
 
 MASK = "attention_mask"
-MIN_SHARED = 0.05
-"""The share of the real tokens below which verifying that prefixes are equal costs more than sharing them saves."""
-_MIN_SHARED_IN_EVALUATION = 0.5
-"""Shared prefixes are unpacked for every attention. An evaluation then follows the padding through each layer with
-`Shadows`, which costs more than a pair of answers can save by sharing its prompt."""
 
 
 class Indexes(NamedTuple):
@@ -168,15 +164,14 @@ class Padding:
 
     Args:
         sides_of: Finds the groups of tensors that are padded together, given the batch's tensors by name.
-        evaluates: Whether the batch has no backward, in which case a shared prefix must be longer to pay.
 
     Attributes:
         features: The batch's padded sequences of floats, each with the mask of its real positions.
         min_shared: The share of the real tokens that must repeat a prefix for sharing to pay.
     """
 
-    def __init__(self, batch: Any, sides_of: FindSides, *, evaluates: bool = False) -> None:
-        self.min_shared = _MIN_SHARED_IN_EVALUATION if evaluates else MIN_SHARED
+    def __init__(self, batch: Any, sides_of: FindSides, purpose: Purpose = TRAINING) -> None:
+        self.min_shared = purpose.min_shared
         self._padded_fields: list[tuple[Tensor, Tensor]] = []  # each with the mask of its real tokens
         self.features: list[tuple[Tensor, Tensor]] = []
         # For each padding id, and whether it pads on the left: whether that id occurs nowhere but in the padding.

@@ -10,6 +10,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from wavelet.batch.layouts import Layout
+from wavelet.decisions.purpose import TRAINING, Purpose
 from wavelet.decisions.refusal import Code, Feature, Refusal, Refused
 from wavelet.devices.host import Alarms
 from wavelet.optimizations.awaited import AwaitedTensors
@@ -73,7 +74,6 @@ class Ledger:
         is_bounded: Whether a forward must take no more memory than a budget has measured.
         is_lenient: Whether the forward must not raise for a failure, since other ranks wait for it.
         has_dropout: Whether the fast dropout drops anything.
-        evaluates: Whether no backward follows the forward.
 
     Attributes:
         is_measuring: Whether a budget is measuring the forwards, which then take every path that depends on values.
@@ -110,7 +110,7 @@ class Ledger:
         is_bounded: bool = False,
         is_lenient: bool = False,
         has_dropout: bool = True,
-        evaluates: bool = False,
+        purpose: Purpose = TRAINING,
     ) -> None:
         self.parts = parts
         self.is_trial = is_trial
@@ -118,7 +118,7 @@ class Ledger:
         self.is_bounded = is_bounded
         self.is_lenient = is_lenient
         self.has_dropout = has_dropout
-        self.evaluates = evaluates
+        self.purpose = purpose
         self.shadows: Shadows | None = None
         self.has_made_up_values = False
         self.is_measuring = False

@@ -17,7 +17,13 @@ ELSEWHERE = f"{RULE_TESTS}::test_no_label_excuses_made_up_values_at_other_positi
 SWAPS = "tests/optimizations/test_awaited.py"
 
 MUTANTS = [
-    Mutant("evaluation-survivors", FAST_PATH, "self.ledger.verify_surviving_tensors()", "pass", f"{LATE}[a tensor]"),
+    Mutant(
+        "evaluation-survivors",
+        "engine/evaluation/attempts.py",
+        "self.ledger.verify_surviving_tensors()",
+        "pass",
+        f"{LATE}[a tensor]",
+    ),
     Mutant("evaluation-number", SHADOWS, "marks is None or reaches_python", "False", f"{LATE}[a number]"),
     Mutant("evaluation-equal", SHADOWS, " or reaches_python", "", f"{LOSES}[equal]"),
     Mutant(
@@ -117,13 +123,19 @@ MUTANTS = [
     ),
     Mutant(
         "evaluation-first-unpacking",
-        FAST_PATH,
+        "engine/evaluation/attempts.py",
         "raise _LacksShadows(",
         "_LacksShadows(",
         f"{TESTS}::test_a_forward_that_has_always_stayed_packed_may_begin_to_read_its_padding",
     ),
     Mutant("evaluation-statistics", CHOOSER, " or self._model.batch_norm()", "", f"{BUFFERS}[BatchNorm]"),
-    Mutant("evaluation-buffer", REWRITTEN, "if self.path.evaluates:", "if False:", f"{BUFFERS}[a later batch]"),
+    Mutant(
+        "evaluation-buffer",
+        "engine/evaluation/attempts.py",
+        "if not self.skips:\n            self._require",
+        "if False:\n            self._require",
+        f"{BUFFERS}[a later batch]",
+    ),
     Mutant(
         "skipping-same-tensors",
         REWRITTEN,

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import torch
 from torch import Tensor, nn
 
+from wavelet.decisions.purpose import EVALUATION, TRAINING, Purpose
 from wavelet.engine.common.tool import Tool, Words, tool_of
 from wavelet.engine.common.validation import check_count
 from wavelet.engine.optimizers import UpdateSettings
@@ -31,7 +32,6 @@ class Tuning:
         changes_bits: Whether results may round differently from the plain loop's. This is the default of the kernels'
             switches, and the setting of the kernels that have no switch.
         asked: The names of the fast path's switches that default to None and that the user has set to True.
-        evaluates: Whether batches run without gradients, and so have no backward.
     """
 
     microbatches: int | Literal["auto"]
@@ -50,7 +50,7 @@ class Tuning:
     fast_products: bool = False
     changes_bits: bool = False
     asked: frozenset[str] = frozenset()
-    evaluates: bool = False
+    purpose: Purpose = TRAINING
 
     @property
     def asks_for_microbatches(self) -> bool:
@@ -89,7 +89,7 @@ class Tuning:
             audit=options.get("audit") or "auto",
             **{name: options[name] for name in _SWITCHES_OF_EVALUATION if name in options},
         )
-        return replace(training, microbatches=1, fast_dropout=False, asked=frozenset(), evaluates=True)
+        return replace(training, microbatches=1, fast_dropout=False, asked=frozenset(), purpose=EVALUATION)
 
     @classmethod
     def of(

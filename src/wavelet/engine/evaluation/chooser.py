@@ -10,18 +10,21 @@ from torch import nn
 from wavelet._utils._torch import processor
 from wavelet._utils.blame import delegate
 from wavelet.batch import cost
+from wavelet.decisions.purpose import EVALUATION
 from wavelet.decisions.refusal import Code, Feature, Refusal
+from wavelet.engine.evaluation.attempts import EvaluatedOperators, EvaluatedPath
 from wavelet.engine.runner.choosing.choice import MAX_KINDS, BatchChoice
 from wavelet.engine.runner.choosing.chooser import Chooser
 from wavelet.engine.runner.choosing.fast_paths import FastChoice, is_lasting
+from wavelet.engine.runner.choosing.listing import Listing
 from wavelet.engine.runner.choosing.parts import TOO_SMALL
 from wavelet.engine.runner.context import BatchContext
-from wavelet.engine.runner.features.rewritten import RewrittenOperators
 from wavelet.engine.runner.loss import arithmetic_of
 from wavelet.model.module_contents import Withheld
 from wavelet.optimizations.microbatches.check_runs import CheckLimit
 from wavelet.optimizations.microbatches.retry import Retry
 from wavelet.optimizations.microbatches.split import Split
+from wavelet.waves.schedules import Schedule
 
 NOT_ON_CPU = Refusal(Code.SLOWER_ON_GPU, "evaluation is optimized only for a model whose weights are all on the CPU")
 _WHOLE = Refusal(Code.NOT_FASTER, "evaluation keeps batches whole")
@@ -38,6 +41,8 @@ leave light networks such as MobileNetV2 without kernels, whose host time they w
 
 class EvaluationChooser(Chooser):
     """Gives a batch the fast path, or else leaves it to the plain loop."""
+
+    path_type = EvaluatedPath
 
     def choose(self, context: BatchContext, retry: Retry, limit: CheckLimit | None = None) -> BatchChoice:
         """Choose for the batch in ``context``, without the features that its earlier attempts have put in ``retry``.
@@ -57,11 +62,10 @@ class EvaluationChooser(Chooser):
         fast = self._paying_fast_path(context, plain.split, retry)
         if refusal := self.against_checks(context):  # a check may have found further modules, or a side effect
             return BatchChoice.plain(context.batch, refusal)
-        # Only what is in the way of a gain belongs in the reason, and that the batch is whole is not.
-        _, _, reason = fast.explained_in(plain.split).reason.partition("; ")
+        reason = "; ".join(fast.notes_on(plain.split))  # that the batch is whole costs no gain, and goes unsaid
         split = plain.split._replace(reason=reason)
         if fast.path is not None:
-            return plain._replace(split=split, features=(RewrittenOperators(fast.path),), refusals=fast.refusals)
+            return plain._replace(split=split, features=(EvaluatedOperators(fast.path),), refusals=fast.refusals)
         refusal = fast.unskipped or _NO_KERNEL._replace(text=reason or _NO_KERNEL.text)
         if not retry.refusals and is_lasting(fast.unskipped):
             self._shortcuts.add(context, refusal)
@@ -106,4 +110,15 @@ class EvaluationChooser(Chooser):
         has_split_products = Feature.FAST_PRODUCTS in parts and processor.current().has_amx
         gains_much = forward.is_convolutional or has_split_products or Feature.WIDENED_PRODUCTS in parts
         saved = _SAVED_BY_IMAGE_KERNELS if gains_much else _SAVED_BY_OTHER_KERNELS
-        return forward.pays_to_skip(context.elements, 1 - saved, cost.wave_threads(is_on_gpu=False), evaluates=True)
+        return forward.pays_to_skip(context.elements, 1 - saved, cost.wave_threads(is_on_gpu=False), EVALUATION)
+
+
+class EvaluationListing(Listing):
+    """Lists only the optimizations that an evaluation can have."""
+
+    def _refusals(
+        self, schedule: Schedule, choice: BatchChoice, context: BatchContext, retry: Retry
+    ) -> dict[Feature, Refusal | None]:
+        refusals = dict(self._fast_path_refusals(schedule, choice, context, retry))
+        refusals.pop(Feature.DROPOUT, None)
+        return refusals

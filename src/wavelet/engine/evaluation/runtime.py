@@ -21,7 +21,8 @@ from wavelet.decisions.refusal import Code, Refusal, Refused
 from wavelet.devices import make_own_device
 from wavelet.engine.common import validation
 from wavelet.engine.common.options import LossFunction, Options, Tuning
-from wavelet.engine.evaluation.chooser import NOT_ON_CPU, EvaluationChooser
+from wavelet.engine.evaluation.attempts import EvaluatedBatch
+from wavelet.engine.evaluation.chooser import NOT_ON_CPU, EvaluationChooser, EvaluationListing
 from wavelet.engine.evaluation.edits import BatchEdits
 from wavelet.engine.evaluation.results import comparable_outputs, with_ordinary_tensors
 from wavelet.engine.optimizers import together
@@ -56,6 +57,9 @@ _TIMEOUT = 300.0
 
 class _EvaluationRunner(Runner):
     chooser_type = EvaluationChooser
+    listing_type = EvaluationListing
+    work_type = EvaluatedBatch
+    declines_after_failure = True  # the plain run needs its caller's grad mode
 
 
 class EvaluationRuntime:
@@ -80,7 +84,7 @@ class EvaluationRuntime:
         self._result: Any = None  # of the last attempt that may count
         self._edits: BatchEdits | None = None  # of the same attempt
         self._num_batches = 0
-        self._guarded = once_for_each_batch(WrappedLoss(self._attempt, lambda: self._code))
+        self._guarded = once_for_each_batch(WrappedLoss(self._attempt, lambda: self._code), warns=False)
         self.guard = self._guarded.guard
         self.schedule = Schedule("undecided")
 

@@ -21,6 +21,7 @@ from wavelet.devices import Device
 from wavelet.devices.allocator import MemoryReuse
 from wavelet.engine.common.options import Options
 from wavelet.engine.runner.attempts.attempt import Attempt, Workspace
+from wavelet.engine.runner.attempts.gradient import BatchGradient
 from wavelet.engine.runner.attempts.recovery import Recovery
 from wavelet.engine.runner.attempts.rollback import Rollback
 from wavelet.engine.runner.attempts.shares import GradientRequest, Shares
@@ -68,6 +69,10 @@ class Runner:
     """
 
     chooser_type = Chooser
+    listing_type = Listing
+    work_type = BatchGradient
+    declines_after_failure = False
+    """After a failure, only a plain run inside the runner can show whether a feature was at fault."""
 
     def __init__(
         self,
@@ -95,10 +100,10 @@ class Runner:
             self.planner = planner.BudgetPlanner(model, optimizer, device, exchange, options, self.chooser, waves)
             self._recovery_for = partial(recovery.BudgetRecovery, self.planner)
         unbounded = self.chooser if self.planner is None else self.planner.ample.chooser
-        self.listing: Listing = Listing(unbounded.fast_paths.parts, waves, first.listing if first else None)
+        self.listing: Listing = self.listing_type(unbounded.fast_paths.parts, waves, first.listing if first else None)
         self.released: ReleasedSplit | None = None
         executor = Executor(model.device, options.timeout)
-        self.workspace = Workspace(model, options, executor, Rollback(model, device))
+        self.workspace = Workspace(model, options, executor, Rollback(model, device), self.work_type)
         self.auditor: Auditor = Auditor(self.workspace, device, first.auditor.records if first else None)
         self.checkers = [self.chooser.splitter, self.chooser.fast_paths.skipper, self.auditor]
         if self.planner is not None:
@@ -284,9 +289,7 @@ class Runner:
                 choice = recovery.peers.agree_on(choice)
                 self.is_skipping = choice.skips
                 attempt = recovery.next_attempt(self.workspace, audit.watching(choice))
-                # After a failure, only a plain run here can show whether a feature was at fault. But an evaluation's
-                # plain run needs its caller's grad mode.
-                may_decline = number == 0 or self._options.tuning.evaluates
+                may_decline = number == 0 or self.declines_after_failure
                 is_declined = declines_plain and may_decline and not choice.features
                 if trains and not is_declined:
                     with attempt:  # which is undone unless it is committed

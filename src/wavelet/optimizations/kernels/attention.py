@@ -138,7 +138,7 @@ class FastAttention(Kernel):
         if not self._may_take(call, is_bounded=is_bounded):
             return None
         mask, ranges = self._mask_and_ranges(call)
-        skipping = _layout_to_skip(call, layout, evaluates=self._ledger.evaluates)
+        skipping = _layout_to_skip(call, layout, has_shadows=not self._ledger.purpose.has_gradient)
         if skipping is not None:
             ranges = ranges.only_for(skipping.real.view(skipping.grid).numpy())
         if not is_bounded and not _is_faster(call, ranges):
@@ -287,13 +287,13 @@ def _verify_padding_is_unread(ledger: Ledger, layout: Layout, gradients: tuple[T
         ledger.note(Code.READS_PADDING, "the loss reads attention's output at the padding", Feature.FAST_ATTENTION)
 
 
-def _layout_to_skip(call: Arguments, layout: Layout | None, *, evaluates: bool) -> Layout | None:
+def _layout_to_skip(call: Arguments, layout: Layout | None, *, has_shadows: bool) -> Layout | None:
     """Return the layout of the queries if some of them may be skipped."""
     if layout is None or not layout.num_skipped or layout.grid != (len(call.query), call.query.size(2)):
         return None
     # The tokens may have been reordered since they got their layout, which only a gradient or a shadow would show.
     has_gradient = torch.is_grad_enabled() and any(tensor.requires_grad for tensor in call.tensors)
-    return layout if has_gradient or evaluates else None
+    return layout if has_gradient or has_shadows else None
 
 
 def _in_four_dimensions(mask: Tensor) -> Tensor:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Container, Iterator, Mapping, 
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
-from typing import Any
+from typing import Any, ClassVar
 
 from torch import Tensor, nn
 
@@ -15,13 +15,13 @@ from wavelet._utils._torch.wrappers import begin_backward
 from wavelet.batch.layouts import Layout, Padding
 from wavelet.batch.padding import FindSides
 from wavelet.decisions.faults import is_own_fault
-from wavelet.decisions.refusal import Code, Feature, Refusal, Refused, Scope, Unsuitable, refusal_for
+from wavelet.decisions.purpose import TRAINING, Purpose
+from wavelet.decisions.refusal import Code, Feature, Refusal, Refused, Scope, refusal_for
 from wavelet.model.graph import Graph
 from wavelet.optimizations.kernels.attention import FastAttention
 from wavelet.optimizations.kernels.interface import Kernel
 from wavelet.optimizations.kernels.registry import KERNELS, parts_without_skipping, prepare_backward
 from wavelet.optimizations.ledger import COMPILED_FUNCTION, DROPOUT, PACKED_ATTENTION, PREFIXES, TOKENS, Ledger
-from wavelet.optimizations.shadows.ignored import IgnoredPositions
 from wavelet.optimizations.skipping import row_counts
 from wavelet.optimizations.skipping.deferred import Lazy
 from wavelet.optimizations.skipping.masks import require_gradient_in_masked_calls
@@ -36,12 +36,6 @@ _ADDED_BY_DROPOUT = frozenset(
     {"MulBackward1", *(f"{name}Backward0" for name in ("Mul", "Add", "Bmm", "Transpose", "Softmax", "SafeSoftmax"))}
 )
 """The nodes of a mask and its scale, and of the attention that is written out around one."""
-
-
-class _LacksShadows(Unsuitable):
-    """The batch must be repeated with `Shadows`, and gives up no feature."""
-
-    features = ()
 
 
 @dataclass
@@ -68,7 +62,6 @@ class FastPath:
         is_audited: Whether audits are on, which then see each new line of the forward.
         skips_floats: Whether the batch's padded sequences of floats are skipped too.
         is_verified: Whether to verify the forwards even if they skip nothing, since they bypass DDP without a check.
-        evaluates: Whether no backward follows, so that `Shadows` must show a read of the padding.
     """
 
     verdict: SkipVerdict
@@ -88,7 +81,7 @@ class FastPath:
     is_audited: bool = True
     skips_floats: bool = False
     is_verified: bool = False
-    evaluates: bool = False
+    purpose: ClassVar[Purpose] = TRAINING
 
     def __post_init__(self) -> None:
         self._kernels: Sequence[Kernel] = ()  # of the last forward
@@ -103,7 +96,7 @@ class FastPath:
             is_bounded=self.is_bounded,
             is_lenient=bool(self.sharded) or not self.verifies,
             has_dropout=self.has_dropout,
-            evaluates=self.evaluates,
+            purpose=self.purpose,
         )
 
     @property
@@ -167,7 +160,7 @@ class FastPath:
         if isinstance(mode, Skipping):
             reading_masks = mode.reading_masks(self.masked, skips_floats=self.skips_floats)
         try:
-            with self._shadows_for(batch), reading_masks, mode.forward(self.sharded, self.gates):
+            with self._around_forward(batch), reading_masks, mode.forward(self.sharded, self.gates):
                 yield
         except Exception as error:
             is_own_answer = isinstance(error, Refused) or is_own_fault(error)
@@ -215,15 +208,7 @@ class FastPath:
             if isinstance(leaf, Lazy):  # the gradient would end there
                 text = "a custom autograd function is called in a way that skipping cannot see"
                 self.ledger.stop(Code.HIDDEN_CODE, text, leaf.part)
-        if self.evaluates:
-            self.ledger.verify_surviving_tensors()
-            return
-        require_gradient_in_masked_calls(self.ledger, graph)
-        if is_whole and self.is_compared:  # an audit, which is a better judge of the nodes than the check
-            self.verdict.operators.update(operators_of(graph))
-        elif is_whole and not self.is_trial:
-            with self.verifying():
-                require_checked_operators(graph, self.verdict.operators, self._added_in_this_attempt() | added)
+        self._require_unread_padding(graph, is_whole=is_whole, added=added)
 
     def require_compared_values(self) -> None:
         """Verify that an audit has compared each kind of value that the forward has kept, except in an audit."""
@@ -258,8 +243,8 @@ class FastPath:
             self.verdict.note_failure(refusal)
         elif refusal.code is Code.COMMUNICATES:  # no check would keep the next batch from trying again
             self.verdict.refuse_parts(map(refusal.of, self.parts))
-        elif self.evaluates and isinstance(error, Refused):
-            self.verdict.note_refused_evaluation(refusal)
+        elif isinstance(error, Refused):
+            self._note_refused_kernels(refusal)
         return _of_whole_fast_path(refusal)
 
     def compute_read_padding(self) -> bool:
@@ -295,29 +280,23 @@ class FastPath:
         self.verdict.refuse_parts(refusals)
         return refusals
 
-    @contextmanager
-    def _shadows_for(self, batch: Any) -> Iterator[None]:
-        """Surround a forward with `Shadows` if it is an evaluation that skips tokens.
+    def _require_unread_padding(self, graph: Graph, *, is_whole: bool, added: Set[str]) -> None:
+        """Verify that a gradient will show any read of the padding, and that no unchecked node may make one."""
+        require_gradient_in_masked_calls(self.ledger, graph)
+        if is_whole and self.is_compared:  # an audit, which is a better judge of the nodes than the check
+            self.verdict.operators.update(operators_of(graph))
+        elif is_whole and not self.is_trial:
+            with self.verifying():
+                require_checked_operators(graph, self.verdict.operators, self._added_in_this_attempt() | added)
 
-        An audit's run is compared with the plain loop, and needs them only to find the arbitrary entries of its
-        results. A forward whose tokens all stay packed is spared their host time. If it makes up values after all, it
-        is repeated.
-        """
-        if not (self.evaluates and self.skips):
-            yield
-            return
-        is_verified = not self.is_compared and (self.is_trial or self.verdict.needs_shadows)
-        ignored = IgnoredPositions(batch if is_verified or self.is_compared else ())
-        with self.ledger.start_shadows(ignored) if is_verified or ignored else nullcontext():
-            yield
-        if is_verified or not self.ledger.has_made_up_values:
-            return
-        self.verdict.note_made_up_values()
-        if not self.is_compared:
-            raise _LacksShadows(Code.READS_PADDING, "the forward has unpacked its tokens for the first time", TOKENS)
+    def _note_refused_kernels(self, refusal: Refusal) -> None:
+        """In training the next batch tries the kernels again, so there is nothing to note."""
+
+    def _around_forward(self, batch: Any) -> AbstractContextManager[None]:
+        return nullcontext()
 
     def _skipping(self, ledger: Ledger, batch: Any, *, measuring: bool) -> Skipping:
-        padding = None if measuring else Padding(batch, self.sides_of, evaluates=self.evaluates)
+        padding = None if measuring else Padding(batch, self.sides_of, self.purpose)
         uses = PaddingUses(self.weight_names, self.verdict.read_paddings)
         return Skipping(ledger, padding, uses, is_on_gpu=self.is_on_gpu, early=self.early)
 

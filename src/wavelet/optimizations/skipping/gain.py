@@ -13,6 +13,7 @@ from wavelet.batch import cost
 from wavelet.batch.arithmetic import Arithmetic
 from wavelet.batch.layouts import Padding
 from wavelet.batch.rows import fields_of
+from wavelet.decisions.purpose import Purpose
 from wavelet.optimizations.skipping.verdict import SkipVerdict
 
 MAX_COMPUTED = 0.95
@@ -29,7 +30,6 @@ class SkippingGain(NamedTuple):
             token's products that is still computed.
         counts_host_time: Whether skipping must save more than its Python code takes. That is not so under a tight
             budget, which gains memory, or on a GPU, which has a cost model of its own.
-        evaluates: Whether the batch has no backward, whose work skipping would save too.
         arithmetic: How a CPU computes the products; None on a GPU.
     """
 
@@ -37,8 +37,8 @@ class SkippingGain(NamedTuple):
     padding: Callable[[], Padding]
     verdict: SkipVerdict
     counts_host_time: bool
-    evaluates: bool = False
-    arithmetic: Arithmetic | None = None
+    purpose: Purpose
+    arithmetic: Arithmetic | None
 
     @property
     def shows_lengths(self) -> bool:
@@ -73,4 +73,4 @@ class SkippingGain(NamedTuple):
             return True
         forward = self.verdict.forward.computed_in(self.arithmetic)
         threads = cost.wave_threads(is_on_gpu=False)
-        return forward.pays_to_skip(cost.elements_of(self.batch), computed, threads, evaluates=self.evaluates)
+        return forward.pays_to_skip(cost.elements_of(self.batch), computed, threads, self.purpose)

@@ -86,7 +86,7 @@ class MaskReader:
             ending = self._endings[id(module)] = ExitStack()
             if given is None:
                 return
-            if self._mode.ledger.evaluates:  # its shadows show a read without a gradient
+            if not self._mode.ledger.purpose.has_gradient:  # the shadows then show a read
                 self._use_mask(given, ending)
             elif _records_gradient(module, given.tokens) and self._use_mask(given, ending):
                 first_node = next_node_number()

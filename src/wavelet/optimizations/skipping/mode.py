@@ -286,7 +286,7 @@ class Rewriting(TorchFunctionMode):
         if TOKENS not in self.ledger.parts:  # so nothing is deferred, counted or followed
             return kernel_handler(func, args, kwargs)
         plain_args, plain_kwargs = computed((args, kwargs))
-        if self.ledger.evaluates and self.ledger.has_shadows((*plain_args, *plain_kwargs.values())):
+        if self.ledger.shadows is not None and self.ledger.has_shadows((*plain_args, *plain_kwargs.values())):
             return None
         result = kernel_handler(func, plain_args, plain_kwargs)
         if result is None:

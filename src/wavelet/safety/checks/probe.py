@@ -272,7 +272,7 @@ class Checker(CheckClock):
         others: The modules outside the model that the loss calls, by id. Each check adds the modules that it finds.
         precision: The precision that the engine's options set. The caller's own autocast is read at each check.
         has_one_forward: Whether the checked feature calls the loss once per batch; see `Probe.expect_one_forward`.
-        evaluates: Whether the function is evaluated without gradients, so that shadows verify what it writes.
+        may_write_own_tensors: Whether such a call may write to tensors that it holds, since shadows verify that.
         model, loss, device: The engine's model, loss function and device.
     """
 
@@ -285,7 +285,7 @@ class Checker(CheckClock):
         precision: Precision,
         *,
         has_one_forward: bool = False,
-        evaluates: bool = False,
+        may_write_own_tensors: bool = False,
     ) -> None:
         self._model = model
         self._loss = loss
@@ -293,7 +293,7 @@ class Checker(CheckClock):
         self._others = others
         self._precision = precision
         self._has_one_forward = has_one_forward
-        self._evaluates = evaluates
+        self._may_write_own_tensors = may_write_own_tensors
         self._side_effect = ""  # the name of a variable or an object of the user's that the last check has changed
 
     @contextmanager
@@ -311,7 +311,7 @@ class Checker(CheckClock):
             probe = Probe(self._model, self._device, saved.modules, is_sharded=is_sharded)
             probe.allow(self._precision._replace(autocast=self._precision.autocast or callers_autocast))
             if self._has_one_forward:
-                probe.expect_one_forward(saved.loss_state, may_write_own_tensors=self._evaluates)
+                probe.expect_one_forward(saved.loss_state, may_write_own_tensors=self._may_write_own_tensors)
             try:
                 yield probe
             finally:

@@ -40,7 +40,7 @@ class Workspace(NamedTuple):
     options: Options
     executor: Executor
     rollback: Rollback
-    work_type: type[BatchGradient] = BatchGradient
+    work_type: type[BatchGradient]
 
 
 class Attempt:

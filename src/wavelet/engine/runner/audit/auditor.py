@@ -146,7 +146,7 @@ class BatchAudit:
         self._remedies: dict[Feature, str] = {}
         self._traits: tuple[BatchChoice, set[str]] | None = None  # the last choice, and the data's traits under it
         self._has_new_program = False
-        self._may_compare_real_run = not (self._is_off or context.tuning.evaluates)  # this is tried only once
+        self._may_compare_real_run = context.tuning.purpose.has_gradient and not self._is_off  # tried only once
         self._has_asked_for_check = False
         self._obstacle = ""  # why the audit was inconclusive
         self._lacks_room = False  # whether that obstacle is the budget
@@ -346,8 +346,8 @@ class BatchAudit:
         if self._is_off:
             return _FEW_SAMPLES
         is_start_under_budget = choice.room is not None and record.timing.num_batches < _START
-        is_short_evaluation = self._context.tuning.evaluates and record.timing.num_batches < FIRST_REGULAR_AUDIT
-        is_start = is_start_under_budget or is_short_evaluation
+        may_be_short = self._context.tuning.purpose.is_usually_short and record.timing.num_batches < FIRST_REGULAR_AUDIT
+        is_start = is_start_under_budget or may_be_short
         is_brief = self._is_routine or (is_start and self._context.tuning.audit == "auto")
         return parts.samples_in_time(self._context, choice) if is_brief else None
 
@@ -423,7 +423,7 @@ class BatchAudit:
         if raised:
             record.note_inconclusive(None)
         elif self._passed is not None:
-            if record.timing.num_batches == 0 and setting == "auto" and not self._context.tuning.evaluates:
+            if record.timing.num_batches == 0 and setting == "auto" and self._context.tuning.purpose.has_gradient:
                 record.note_first_weights(fingerprint_of_weights(self._context.model))
             record.note_pass(self._passed, period)
         elif self._obstacle:

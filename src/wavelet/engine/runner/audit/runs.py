@@ -135,10 +135,9 @@ def run_plainly(
                 stack.enter_context(_without_gradients(trained))
                 delegate(scaled.backward)
                 gradient = projection_of(trained)
-            elif workspace.options.tuning.evaluates:
-                gradient = {}
             else:
-                gradient = projector(model.module, graph)(scaled)
+                has_gradient = workspace.options.tuning.purpose.has_gradient
+                gradient = projector(model.module, graph)(scaled) if has_gradient else {}
         # Buffers and attributes are read after the backward, since a recomputation may have changed them.
         buffers = kept(buffers_of(model), results)
         attributes = kept_attributes(state.changes(), results)

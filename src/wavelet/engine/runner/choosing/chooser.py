@@ -97,6 +97,8 @@ class Chooser:
             loss then passes through DDP, just before the backward.
     """
 
+    path_type = FastPath
+
     def __init__(
         self,
         model: Model,
@@ -125,7 +127,7 @@ class Chooser:
         self.splitter = Splitter(model.module, options.loss, device, model.others, precision_of_checks(options))
         skip_verdicts = first.fast_paths.verdicts if first else ByKind(SkipVerdict)
         self.fast_paths: FastPaths = FastPaths(
-            model, device, options, skip_verdicts, self.verdicts, is_bounded=is_bounded
+            model, device, options, skip_verdicts, self.verdicts, is_bounded=is_bounded, path_type=self.path_type
         )
 
         tuning = options.tuning

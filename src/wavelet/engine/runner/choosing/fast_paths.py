@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from functools import reduce
 from types import MappingProxyType
 from typing import NamedTuple
 
@@ -72,19 +73,21 @@ class FastChoice(NamedTuple):
     refusals: Mapping[Feature, Refusal] = MappingProxyType({})
     unskipped: Refusal | None = None
 
-    def explained_in(self, split: Split) -> Split:
-        """Add to the reason of a split why a kernel has failed, and why nothing is skipped."""
+    def notes_on(self, split: Split) -> Iterator[str]:
+        """Yield clauses that say why a kernel has failed and why nothing is skipped, unless ``split`` says so."""
         for kernel in KERNELS:
             refusal = self.refusals.get(kernel.feature)
-            has_failed = refusal is not None and (
-                refusal.scope is Scope.FOREVER or refusal.code is Code.TORCH_INTERFACE
-            )
-            if refusal is not None and has_failed and not refusal.repeats(self.refusals.get(TOKENS)):
-                split = split.with_note(refusal.as_note())
-        if self.unskipped is None or self.unskipped.repeats(split.refusal):
-            return split
-        consequence = "all tokens are computed" if split.is_whole else "nothing is skipped"
-        return split.with_note(f"{consequence} because {self.unskipped.text}")
+            if refusal is None or refusal.repeats(self.refusals.get(TOKENS)):
+                continue
+            if refusal.scope is Scope.FOREVER or refusal.code is Code.TORCH_INTERFACE:
+                yield refusal.as_note()
+        if self.unskipped is not None and not self.unskipped.repeats(split.refusal):
+            consequence = "all tokens are computed" if split.is_whole else "nothing is skipped"
+            yield f"{consequence} because {self.unskipped.text}"
+
+    def explained_in(self, split: Split) -> Split:
+        """Add those clauses to the reason of a split."""
+        return reduce(Split.with_note, self.notes_on(split), split)
 
 
 def is_lasting(unskipped: Refusal | None) -> bool:
@@ -139,7 +142,9 @@ class FastPaths:
         split_verdicts: ByKind[Verdict],
         *,
         is_bounded: bool,
+        path_type: type[FastPath],
     ) -> None:
+        self._path_type = path_type
         self._split_verdicts = split_verdicts
         self._model = model
         self._options = options
@@ -154,7 +159,7 @@ class FastPaths:
             model.others,
             precision,
             has_one_forward=True,
-            evaluates=options.tuning.evaluates,
+            may_write_own_tensors=not options.tuning.purpose.has_gradient,
         )
         self.verdicts = verdicts
 
@@ -226,9 +231,12 @@ class FastPaths:
         """Run the check for skipping if the batch may skip and needs one. Return what `Skipper.check` does."""
         if self.against_skipping(context) or self.obstacle(context, retry):
             return None
-        request = self.request(context, retry)
+        path = self._build(context, retry, {}, skips=True).path
+        assert path is not None
+        request = SkipRequest(context.batch, context.rows, self._gain(context), path, context.number)
         if not self.skipper.is_due(request):
             return None
+        request = request._replace(path=self._for_skipping(context, path))
         with self._model.without_ddp():
             return self.skipper.check(request)
 
@@ -262,7 +270,7 @@ class FastPaths:
         """Return the fast path of a batch that the verdict allows to skip."""
         chosen = self._build(context, retry, {}, skips=True)
         assert chosen.path is not None
-        path = chosen.path.as_checked()
+        path = self._for_skipping(context, chosen.path).as_checked()
         unconfirmed = {part: _UNCONFIRMED.of(part) for part in chosen.path.parts if part not in path.parts}
         return FastChoice(path, {**chosen.refusals, **unconfirmed})
 
@@ -295,12 +303,6 @@ class FastPaths:
             return False
         return not self.parts.gains_in_small_forward(cost.most_work(self._model.size, context.elements))
 
-    def request(self, context: BatchContext, retry: Retry) -> SkipRequest:
-        """Return the request with which the `Skipper` checks this batch."""
-        path = self._build(context, retry, {}, skips=True).path
-        assert path is not None
-        return SkipRequest(context.batch, context.rows, self._gain(context), path, context.number)
-
     def _gain(self, context: BatchContext) -> SkippingGain:
         counts_host_time = self._is_cpu and not self._is_bounded
         return SkippingGain(
@@ -308,7 +310,7 @@ class FastPaths:
             lambda: context.padding,
             self.verdicts[context.kind],
             counts_host_time,
-            context.tuning.evaluates,
+            context.tuning.purpose,
             arithmetic_of(self._model, self._options),
         )
 
@@ -367,7 +369,7 @@ class FastPaths:
             return FastChoice(refusals=refusals)
 
         sharded = self._model.sharded_modules()
-        path = FastPath(
+        path = self._path_type(
             verdict,
             parts,
             context.sides_of,
@@ -375,13 +377,13 @@ class FastPaths:
             is_bounded=self._is_bounded,
             is_on_gpu=not self._is_cpu,
             is_verified=is_verified,
-            evaluates=context.tuning.evaluates,
         )
-        return FastChoice(self._for_skipping(path, skips_floats=skips_floats) if skips else path, refusals)
+        return FastChoice(path, refusals)
 
-    def _for_skipping(self, path: FastPath, *, skips_floats: bool) -> FastPath:
+    def _for_skipping(self, context: BatchContext, path: FastPath) -> FastPath:
         """Add what only skipping must know of the model."""
         model, tuning = self._model, self._options.tuning
+        skips_floats = self._skips_floats(context)
         # FSDP's hooks must be the only ones, and a hook would keep a budget from making microbatches inside modules.
         may_hook = not path.sharded and not self._is_bounded
         before_sequences = model.all_modules() if skips_floats else model.above_embeddings()

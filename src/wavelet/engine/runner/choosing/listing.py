@@ -91,17 +91,20 @@ class Listing:
         key = schedule.reason, torch.get_num_threads()
         if choice.is_shortcut and key in self._shortcut_schedules:
             return self._shortcut_schedules[key]
-        refusals = dict(self._fast_path_refusals(schedule, choice, context, retry))
-        if context.tuning.evaluates:
-            refusals.pop(DROPOUT, None)
-        else:
-            refusals = dict(self._around_forward(schedule, choice, context, retry)) | refusals
+        refusals = self._refusals(schedule, choice, context, retry)
         schedule = replace(schedule, optimizations=tuple(_entry(feature, refusals) for feature in refusals))
         if not choice.features and len(self._shortcut_schedules) < MAX_KINDS:  # the next batches may take a shortcut
             self._shortcut_schedules[key] = replace(schedule, audit=None)
         if self._unwarned:
             self._warn_of_asked(refusals)
         return schedule
+
+    def _refusals(
+        self, schedule: Schedule, choice: BatchChoice, context: BatchContext, retry: Retry
+    ) -> dict[Feature, Refusal | None]:
+        """Map each optimization that is listed to the reason why it was off, or to None."""
+        of_fast_path = dict(self._fast_path_refusals(schedule, choice, context, retry))
+        return dict(self._around_forward(schedule, choice, context, retry)) | of_fast_path
 
     def _around_forward(
         self, schedule: Schedule, choice: BatchChoice, context: BatchContext, retry: Retry

@@ -50,14 +50,14 @@ class EffectGuard:
         signals: Keeps signal handlers out of the calls that may be repeated. A front end enters its ``deferring``.
     """
 
-    def __init__(self, loss: Callable[[nn.Module, Any], Any]) -> None:
+    def __init__(self, loss: Callable[[nn.Module, Any], Any], *, warns: bool) -> None:
         self._loss = loss
         self._may_be_repeated = False
         self._is_stopping = False  # whether the call that is running must have no effect
         self._searched_batch: int | None = None
         self._batch_alone: int | None = None
         self._has_budget = False
-        self._has_warned = False
+        self._owes_warning = warns
         self._writes = WriteSearch()
         self._unrestored_write = ""  # of the batch that was searched last
         self._is_write_new = False
@@ -106,8 +106,8 @@ class EffectGuard:
         else:
             return None
         may_cost_one_batch = self._is_write_new and not (self.effect or self._has_budget)  # as a first import does
-        if not (self._has_warned or may_cost_one_batch or context.tuning.evaluates):  # an evaluation stays as it was
-            self._has_warned = True
+        if self._owes_warning and not may_cost_one_batch:
+            self._owes_warning = False
             budget_note = ", and the budget does not hold" if self._has_budget else ""
             warn(
                 f"{text}. {duration} it runs without optimizations{budget_note}. Move that code into a callback or "
@@ -149,9 +149,9 @@ class GuardedLoss(WrappedLoss):
     guard: EffectGuard
 
 
-def once_for_each_batch(loss: Callable[[nn.Module, Any], Any]) -> GuardedLoss:
-    """Give a function the stricter rule. The result serves one synchronous engine."""
-    guard = EffectGuard(loss)
+def once_for_each_batch(loss: Callable[[nn.Module, Any], Any], *, warns: bool = True) -> GuardedLoss:
+    """Give a function the stricter rule, for one synchronous engine. ``warns`` reports the first lost gain."""
+    guard = EffectGuard(loss, warns=warns)
     return GuardedLoss(guard.call, guard.user_code, guard)
 
 

@@ -22,7 +22,7 @@ from wavelet.waves.schedules import Schedule
 class RewrittenOperators(AttemptFeature):
     """Runs the forward under a `FastPath`.
 
-    Skipping is always verified. Kernels without skipping are verified only under DDP or FSDP2, or in an evaluation.
+    Skipping is always verified. Kernels without skipping are verified only under DDP or FSDP2.
 
     Attributes:
         path: Rewrites the operators of this attempt. Its ``parts`` are the optimizations that are on, and its
@@ -39,9 +39,7 @@ class RewrittenOperators(AttemptFeature):
         self.path = path
         self.ledger = path.ledger
         self.omits_padding = self.skips = path.skips
-        self.is_verified = path.skips or path.is_verified or path.evaluates
-        if path.evaluates:
-            self.remedy = "To evaluate without it, call the function yourself, or give a trainer fast_evaluation=False."
+        self.is_verified = path.skips or path.is_verified
         self.rounds_otherwise_in_audit = not IMAGE_KERNELS.isdisjoint(path.parts)
 
     def parts(self) -> list[Feature]:
@@ -62,8 +60,6 @@ class RewrittenOperators(AttemptFeature):
         """
         self.path.prepare_kernels(lambda: forward.graph)
         if not self.skips:
-            if self.path.evaluates:  # the kernels' rounding must not reach what an engine trains with
-                self._require_same_tensors(changes)
             return result
         if forward.is_whole:  # the Microbatches feature has stricter tests of its own
             with self.path.verifying():
@@ -86,7 +82,7 @@ class RewrittenOperators(AttemptFeature):
             is_trial=rerun.is_trial,
             verifies=rerun.verifies,
         )
-        return RewrittenOperators(path)
+        return type(self)(path)
 
     def program(self) -> Set[str]:
         used = {part.value for part in self.ledger.used}
