@@ -171,7 +171,7 @@ def test_no_object_of_the_default_path_sets_an_attribute_of_another(trees):
         if name.startswith(DEFAULT_PATH) and isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
         if node.attr not in ("grad", "data", "cell_contents")  # the user's tensors and variables
     }
-    owned = {"self.counts", "self.products", "self.setbacks", "setbacks", "_local"}
+    owned = {"self.counts", "self.products", "self.setbacks", "setbacks", "_local", "_this_thread"}
     just_made = {"arranged", "deferred", "lazy", "shadow"}
     assert owners == {"self", "ctx", *owned, *just_made}  # autograd's functions keep their state in ctx
 

@@ -66,7 +66,7 @@ MUTANTS = [
     ),
     Mutant(
         "chooser-changed-torch",
-        CHOOSER,
+        "engine/runner/choosing/split_chooser.py",
         "self_tests.obstacle(self_tests.MICROBATCHES)",
         '""',
         f"{SELF_TESTS}::test_a_feature_stays_off_if_its_interface_has_changed"
@@ -74,7 +74,7 @@ MUTANTS = [
     ),
     Mutant(
         "chooser-batch-norm",
-        CHOOSER,
+        "engine/runner/choosing/split_chooser.py",
         "if refusal := self._model.batch_norm():",
         "if refusal := None:",
         f"{ENGINE_GUARDS}::test_batch_norm_keeps_the_batch_whole_even_before_it_is_used",
@@ -82,27 +82,27 @@ MUTANTS = [
     Mutant(
         "chooser-known-outside-ddp",
         CHOOSER,
-        "context.batch\n        if self._model.calls_outside_ddp():",
-        "context.batch\n        if False:",
+        "if self._model.calls_outside_ddp():\n            return Split",
+        "if False:\n            return Split",
         f"{ENGINE_GUARDS}::test_a_ddp_module_outside_the_model_is_called_once[whole]",
     ),
     Mutant(
         "chooser-new-outside-ddp",
-        CHOOSER,
+        "engine/runner/choosing/split_chooser.py",
         "_CASTS), verdict\n        if self._model.calls_outside_ddp():",
         "_CASTS), verdict\n        if False:",
         f"{ENGINE_GUARDS}::test_a_ddp_module_outside_the_model_is_called_once[microbatches]",
     ),
     Mutant(
         "chooser-final-refusal",
-        CHOOSER,
+        "engine/runner/choosing/split_chooser.py",
         "if retry.must_stay_whole:",
         "if False:",
         f"{UNDOING_TESTS}::test_a_split_that_raises_is_repeated_whole[options1]",
     ),
     Mutant(
         "chooser-refusal-with-count",
-        CHOOSER,
+        "engine/runner/choosing/split_chooser.py",
         "if refusal:\n            split =",
         "if verdict is None:\n            split =",
         f"{SHARED_MODEL_TESTS}::test_a_number_of_microbatches_splits_in_spite_of_batch_norm",

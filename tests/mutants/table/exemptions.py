@@ -10,6 +10,7 @@ AS_RELEASED = "It repeats the choice of an earlier release, so that a resumed ru
 SKIPPER = "optimizations/skipping/skipper.py"
 CHECK = "optimizations/microbatches/check.py"
 SPLITTER = "optimizations/microbatches/splitter.py"
+SPLITS = "engine/runner/choosing/split_chooser.py"
 CHOOSER = "engine/runner/choosing/chooser.py"
 SHARDED = "engine/synchronous/ranks/sharded.py"
 RELEASED = "engine/runner/choosing/released.py"
@@ -79,14 +80,14 @@ EXEMPTIONS = [
     Exemption("engine/runner/choosing/choice.py", "Split.whole(batch, refusal), schedules", REPORTS),
     Exemption("engine/runner/choosing/choice.py", "Split.whole(batch, refusal), schedule,", REPORTS),
     Exemption(CHOOSER, "BatchChoice.shortcut(context.batch, refusal)", SAVES_TIME),
-    Exemption(CHOOSER, "Split.whole(batch, fast_path_refusal or _NOT_WANTED)", "It follows the options."),
+    Exemption(SPLITS, "Split.whole(batch, fast_path_refusal or _NOT_WANTED)", "It follows the options."),
     Exemption(
-        CHOOSER,
+        SPLITS,
         "return Split.whole(batch, refusal), verdict",
         "It only returns early. The same refusal keeps the batch whole further down.",
     ),
-    Exemption(CHOOSER, "Split.whole(batch, rows)", REPORTS),
-    Exemption(CHOOSER, "Split.whole(batch, _CASTS)", BOUNDS_MEMORY),
+    Exemption(SPLITS, "Split.whole(batch, rows)", REPORTS),
+    Exemption(SPLITS, "Split.whole(batch, _CASTS)", BOUNDS_MEMORY),
     Exemption("engine/runner/audit/runs.py", "results.require_complete()", "Reading an output raises it too."),
     Exemption(SHARDED, "BatchChoice.plain(self._context.batch, refusal)", REPORTS),
     Exemption(RELEASED, "if not context.is_last or", AS_RELEASED),

@@ -55,7 +55,7 @@ class EvaluatedPath(FastPath):
         if not self.is_compared:
             raise _LacksShadows(Code.READS_PADDING, "the forward has unpacked its tokens for the first time", TOKENS)
 
-    def _require_unread_padding(self, graph: Graph, *, is_whole: bool, added: Set[str]) -> None:
+    def _verify_reads(self, graph: Graph, *, is_whole: bool, added: Set[str]) -> None:
         self.ledger.verify_surviving_tensors()
 
     def _note_refused_kernels(self, refusal: Refusal) -> None:

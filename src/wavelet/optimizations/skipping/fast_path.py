@@ -208,7 +208,7 @@ class FastPath:
             if isinstance(leaf, Lazy):  # the gradient would end there
                 text = "a custom autograd function is called in a way that skipping cannot see"
                 self.ledger.stop(Code.HIDDEN_CODE, text, leaf.part)
-        self._require_unread_padding(graph, is_whole=is_whole, added=added)
+        self._verify_reads(graph, is_whole=is_whole, added=added)
 
     def require_compared_values(self) -> None:
         """Verify that an audit has compared each kind of value that the forward has kept, except in an audit."""
@@ -280,7 +280,7 @@ class FastPath:
         self.verdict.refuse_parts(refusals)
         return refusals
 
-    def _require_unread_padding(self, graph: Graph, *, is_whole: bool, added: Set[str]) -> None:
+    def _verify_reads(self, graph: Graph, *, is_whole: bool, added: Set[str]) -> None:
         """Verify that a gradient will show any read of the padding, and that no unchecked node may make one."""
         require_gradient_in_masked_calls(self.ledger, graph)
         if is_whole and self.is_compared:  # an audit, which is a better judge of the nodes than the check

@@ -123,7 +123,8 @@ class Pacing:
         split = fit.split
         refusal = retry.refusals.get(Feature.SECOND_WAVE)
         if not (fit.recomputed or is_tight or refusal):
-            schedule = self._chooser.schedule(split, verdict, shares_work=False)  # postponed work would hold memory
+            # Weight gradients that wait for the other wave would hold memory.
+            schedule = self._chooser.scheduler.schedule(split, verdict, shares_work=False)
             schedules.validate(schedule, microbatches=len(split.microbatches), bounded=True)
             return split, schedule
         if fit.recomputed:

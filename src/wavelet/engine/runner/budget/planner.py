@@ -234,7 +234,7 @@ class BudgetPlanner:
         else:  # a budget given as a ratio is relative to one wave's part of an update
             min_count = math.ceil(self._waves / self._options.settings.accumulate)
             for_checks = self.room.last_bytes
-        request = self._chooser.split_request(context, CheckLimit(for_checks, self.saving))
+        request = self._chooser.splits.request(context, CheckLimit(for_checks, self.saving))
         return replace(request, min_count=min_count, needs_microbatches=not fits_whole)
 
     def _split(
@@ -298,7 +298,7 @@ class BudgetPlanner:
         cut = cut_to_fit(context, split.verdict.evidence, fitting, groups, request.overlaps, wants_fewest=wants_fewest)
         if cut.in_order is None:
             return split, cut.longest_first
-        split = self._chooser.checked_split(context, split.verdict, replace(request, fixed=cut.in_order), retry)
+        split = self._chooser.splits.checked(context, split.verdict, replace(request, fixed=cut.in_order), retry)
         if split.refusal is not None:
             raise Refused(*(FITS if wants_fewest and len(cut.in_order) == 1 else split.refusal))
         return split, cut.longest_first

@@ -7,18 +7,12 @@ padding. A batch of shape (8, 512) also gets four trimmed microbatches in tick-t
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Any
 
 import torch
 
-from wavelet._utils._torch import self_tests
 from wavelet._utils.text.warnings import ScheduleWarning, warn
-from wavelet.batch import cost
-from wavelet.batch.cost import elements_of
-from wavelet.batch.rows import Rows
 from wavelet.decisions.refusal import Code, Feature, Refusal
 from wavelet.decisions.stored import ByKind
 from wavelet.devices import Cpu, Device
@@ -26,19 +20,17 @@ from wavelet.engine.common.options import Options
 from wavelet.engine.runner.choosing.choice import MAX_KINDS, BatchChoice, Shortcuts
 from wavelet.engine.runner.choosing.fast_paths import FastChoice, FastPaths, is_lasting
 from wavelet.engine.runner.choosing.precision_advice import PrecisionAdvice
+from wavelet.engine.runner.choosing.scheduler import Scheduler
+from wavelet.engine.runner.choosing.split_chooser import SplitChooser
 from wavelet.engine.runner.context import BatchContext
 from wavelet.engine.runner.effects.guard import guard_of
 from wavelet.engine.runner.features.interface import AttemptFeature, SecondWave
 from wavelet.engine.runner.features.microbatches import Microbatches
 from wavelet.engine.runner.features.rewritten import RewrittenOperators
-from wavelet.engine.runner.loss import arithmetic_of, is_autocast, precision_of_checks
 from wavelet.engine.runner.model import Model
-from wavelet.exchange.counts import REPORTED
-from wavelet.optimizations.microbatches import weighting
 from wavelet.optimizations.microbatches.check_runs import CheckLimit
 from wavelet.optimizations.microbatches.retry import Retry
 from wavelet.optimizations.microbatches.split import TOO_SMALL, Split, SplitRequest
-from wavelet.optimizations.microbatches.splitter import Splitter
 from wavelet.optimizations.microbatches.verdict import Verdict
 from wavelet.optimizations.skipping.fast_path import FastPath
 from wavelet.optimizations.skipping.verdict import SkipVerdict
@@ -46,8 +38,6 @@ from wavelet.safety.state.loss_state import iterator_in
 from wavelet.safety.state.module_changes import CALLS_DDP
 from wavelet.waves import schedules
 from wavelet.waves.schedules import Schedule
-from wavelet.waves.schedules.builders import Tail
-from wavelet.waves.schedules.schedule import WHOLE_BY_OPTIONS
 
 FEATURES: list[type[AttemptFeature]] = []
 """The extension point for further features: a class that is listed here decides in its ``choose`` whether it applies.
@@ -57,21 +47,11 @@ The list is empty, since the built-in features depend on each other, and so the 
 _EXPLAINED = Feature.SPLIT, Feature.TRIM, Feature.SECOND_WAVE, Feature.TOKENS
 """The features whose absence a choice's reason explains already."""
 
-_NOT_WANTED = Refusal(Code.NOT_WANTED, WHOLE_BY_OPTIONS)
-_ON_GPU = Refusal(Code.SLOWER_ON_GPU, "a GPU keeps batches whole, so that its kernels stay large")
-_CASTS = Refusal(
-    Code.MORE_MEMORY, "under DDP and autocast each microbatch would hold its own 16-bit copy of the weights"
-)
-_JOINED = Refusal(
-    Code.COMMUNICATES, "DistributedDataParallel communicates during the backward, which would hold all microbatches"
-)
 _COMPILED = Refusal(Code.COMPILED, "the model is compiled, and microbatches of new shapes would compile it again")
 _TOO_MANY_KINDS = Refusal(
     Code.TOO_MANY_KINDS, f"more than {MAX_KINDS} differently structured batches have been checked"
 )
 _DOMINANT_SAMPLE = Refusal(Code.NOT_FASTER, "one sample has most of the work", Feature.SECOND_WAVE)
-_ABOUT_AS_LARGE = 0.8
-"""A last microbatch of this share of the previous one's size ends its forward about when that one's backward ends."""
 
 
 class Chooser:
@@ -91,7 +71,8 @@ class Chooser:
 
     Attributes:
         verdicts: The verdicts on splitting, for each kind of batch.
-        splitter: Runs the gradient check, and splits batches.
+        splits, splitter: Choose the microbatches, and run the gradient check.
+        scheduler: Chooses the order of the forwards and backwards, and their waves.
         fast_paths: Runs the check for skipping, and chooses the fast path.
         passes_ddp_late: Whether forwards may bypass the DDP wrapper, so that one rank can repeat them alone. Only their
             loss then passes through DDP, just before the backward.
@@ -112,9 +93,6 @@ class Chooser:
     ) -> None:
         self._model = model
         self._options = options
-        self._waves = waves
-        self._is_cpu = isinstance(device, Cpu)
-        self._is_bounded = is_bounded
         self._shortcuts: Shortcuts = first._shortcuts if first else Shortcuts()
         self._guard = guard_of(options.loss)
         self._has_warned_of_calls = False
@@ -124,17 +102,16 @@ class Chooser:
         )
         verdicts = first.verdicts if first else verdicts
         self.verdicts: ByKind[Verdict] = ByKind(Verdict) if verdicts is None else verdicts
-        self.splitter = Splitter(model.module, options.loss, device, model.others, precision_of_checks(options))
         skip_verdicts = first.fast_paths.verdicts if first else ByKind(SkipVerdict)
         self.fast_paths: FastPaths = FastPaths(
             model, device, options, skip_verdicts, self.verdicts, is_bounded=is_bounded, path_type=self.path_type
         )
+        self.splits = SplitChooser(model, device, options, self.verdicts, self.fast_paths, is_bounded=is_bounded)
+        self.splitter = self.splits.splitter
+        self.scheduler = Scheduler(model, options, waves, is_cpu=isinstance(device, Cpu), is_bounded=is_bounded)
 
         tuning = options.tuning
-        # Joined microbatches are in memory together, which a budget or a given number of them is meant to prevent.
-        may_fill_memory = tuning.microbatches == "auto" and not is_bounded
         has_only_fast_path = tuning.microbatches == 1 and tuning.has_fast_path
-        self._may_join = may_fill_memory and self._is_cpu
         self._takes_shortcuts = not tuning.forces_microbatches and options.memory_limit is None
         self.passes_ddp_late = tuning.microbatches == "auto" or has_only_fast_path
 
@@ -153,7 +130,7 @@ class Chooser:
         ``limit`` bounds the memory of the gradient check. It is given under a budget that has room to spare for the
         batch itself.
         """
-        request = self.split_request(context, limit)
+        request = self.splits.request(context, limit)
         split, verdict = self.split(context, request, retry)
         split, fast = self.fast_path(context, split, verdict, retry)
         split, listed = self._listed_features(context, split, verdict, retry)
@@ -194,89 +171,11 @@ class Chooser:
             features.append(Microbatches(split))
         return tuple(features)
 
-    def split_request(self, context: BatchContext, limit: CheckLimit | None) -> SplitRequest:
-        """Return how the options and the device want a batch to be split."""
-        tuning = self._options.tuning
-        threads = torch.get_num_threads()
-        return SplitRequest(
-            count=None if tuning.microbatches == "auto" else tuning.microbatches,
-            min_count=1,
-            trim=tuning.trim,
-            threads=cost.wave_threads(is_on_gpu=False),
-            overlaps=self._is_cpu and threads > 1 and not self._model.wrappers,
-            padding_ids=context.padding_ids,
-            sides_of=context.sides_of,
-            can_repeat=context.can_repeat,
-            is_on_gpu=not self._is_cpu,
-            batch_number=context.number,
-            resting_bytes=self._model.training_bytes(),
-            needs_weighting=context.weighs_ranks,
-            num_overlapping=context.num_overlapping,
-            limit=limit,
-            is_audited=limit is None and self._is_audited_alone(context),
-            arithmetic=arithmetic_of(self._model, self._options),
-        )
-
     def split(self, context: BatchContext, request: SplitRequest, retry: Retry) -> tuple[Split, Verdict | None]:
-        """Split a batch as far as that is known to be right, or as the user has asked.
-
-        Returns:
-            The split, and the verdict on this kind of batch. The verdict is None if no check of any feature may run.
-        """
-        batch = context.batch
+        """Return the microbatches, and the verdict on this kind of batch. That is None if no check may run."""
         if self._model.calls_outside_ddp():
-            return Split.whole(batch, CALLS_DDP), None
-        refusal = self.against_checks(context)
-        verdict = None if refusal else self.verdicts[context.kind]
-        if retry.must_stay_whole:
-            return Split.whole(batch, retry.refusals[Feature.SPLIT]), verdict
-        if request.count == 1:
-            fast_path_refusal = refusal if self._options.tuning.has_fast_path else None
-            return Split.whole(batch, fast_path_refusal or _NOT_WANTED), verdict
-        if verdict is not None:
-            refusal = self._against_splitting(request, verdict, retry)
-        if refusal and request.count is None:
-            return Split.whole(batch, refusal), verdict
-
-        rows = context.rows
-        if isinstance(rows, Refusal):
-            if request.count:
-                raise ValueError(f"microbatches={request.count} was asked for, but {rows.text}.")
-            return Split.whole(batch, rows), verdict
-        if refusal:
-            split = Split.whole(batch, refusal)
-        else:
-            assert verdict is not None
-            split = self.checked_split(context, verdict, request, retry)
-
-        # A first check may just have shown that the forward casts the weights, or calls a DDP outside the model.
-        if split.verdict is not None and self._model.wrappers and self._casts_weights(split.verdict):
-            return Split.whole(batch, _CASTS), verdict
-        if self._model.calls_outside_ddp():
-            return Split.whole(batch, CALLS_DDP), None
-
-        if request.count and split.is_whole:
-            split = self._forced(rows, request.count, split)
-        return split, verdict
-
-    def checked_split(self, context: BatchContext, verdict: Verdict, request: SplitRequest, retry: Retry) -> Split:
-        """Split a batch if the gradient check and the cost model allow it. The caller rules out other obstacles."""
-        assert isinstance(context.rows, Rows)
-        # The cost model must know what skipping saves before it chooses.
-        if (measured := self.fast_paths.check_if_due(context, retry)) and verdict.evidence.cost is None:
-            verdict.note_cost(measured)
-        is_audited = request.is_audited and not self.fast_paths.has_16_bits(context)
-        request = replace(
-            request,
-            skipping=self.fast_paths.cost_of_skipping(context, retry),
-            skipping_has_failed=self.fast_paths.has_skipping_failed(context, retry),
-            is_audited=is_audited,
-        )
-        with self._model.without_ddp():
-            split = self.splitter.split(context.rows, verdict, request)
-        if split.is_trimmed and (refusal := retry.refusals.get(Feature.TRIM)):
-            return split.untrimmed(context.rows).with_note(f"padding stays because {refusal.text}")
-        return split
+            return Split.whole(context.batch, CALLS_DDP), None
+        return self.splits.choose(context, request, retry, self.against_checks(context))
 
     def fast_path(
         self, context: BatchContext, split: Split, verdict: Verdict | None, retry: Retry
@@ -296,32 +195,9 @@ class Chooser:
                 self._advice.give(has_16_bit_images=has_16_bit_images)
         return fast.explained_in(split), fast
 
-    def schedule(self, split: Split, verdict: Verdict | None, *, shares_work: bool = True) -> Schedule:
-        """Choose a split's schedule. ``shares_work`` says whether weight gradients may wait for the other wave."""
-        count = len(split.microbatches)
-        threads = torch.get_num_threads()
-        waves = self._num_waves()
-        may_overlap = count > 1 and split.verdict is not None  # a forced split may do anything in its forwards
-        if self._model.wrappers:  # DDP reduces in one backward, which must be autograd's own
-            return schedules.layer_by_layer(count, count, threads) if may_overlap else schedules.serial(count, threads)
-        joined = self._num_joined(split)
-        if joined > 1:
-            for_equal_waves = math.ceil(joined / waves) * waves
-            chosen = schedules.layer_by_layer(count, min(count, for_equal_waves), threads, waves)
-        elif waves > 1 and may_overlap:
-            chosen = schedules.tick_tock(count, threads, waves, self._tail(split, shares_work=shares_work))
-        elif waves > 1 and count == 1 and shares_work and self._may_split_backward(verdict):
-            chosen = schedules.split_backward(threads)
-        else:
-            return schedules.serial(count, threads)
-        return self._with_allowed_threads(chosen)
-
-    def tick_tock(self, num_batches: int) -> Schedule:
-        """Choose the order of whole batches, which are taken to be of about one size."""
-        tail: Tail = "shared"
-        if self._model.is_mostly_frozen():
-            tail = "alone" if self._options.tuning.all_threads else "unchanged"
-        return self._with_allowed_threads(schedules.tick_tock(num_batches, torch.get_num_threads(), tail=tail))
+    def schedule(self, split: Split, verdict: Verdict | None) -> Schedule:
+        """Choose the schedule of a batch that no budget restricts."""
+        return self.scheduler.schedule(split, verdict)
 
     def against_checks(self, context: BatchContext) -> Refusal | None:
         """Return why the batch may have no feature that needs a check, or None."""
@@ -334,15 +210,6 @@ class Chooser:
         if self._guard is not None and (refusal := self._guard.refusal(context)):
             return refusal
         return self._against_repeated_calls()
-
-    def counts(self, context: BatchContext, samples: int, targets: float | None) -> dict[str, float]:
-        """Return the counts that a batch's loss may be a mean over. ``targets`` counts any cross-entropy's targets."""
-        counts = {} if targets is None else {REPORTED: targets}
-        verdict = self.verdicts.get(context.kind) if self.verdicts else None  # a tiny model never needs the kind
-        if verdict is None or not verdict.evidence.weightings:
-            return counts
-        counts |= weighting.count(context.batch, samples, context.padding_ids)
-        return {name: count for name, count in counts.items() if name in verdict.evidence.weightings}
 
     def state_dict(self) -> dict[str, Any]:
         """Return what the checks have found, which decides how later batches run."""
@@ -402,14 +269,6 @@ class Chooser:
                 chosen.append(feature)
         return split, chosen
 
-    def _is_audited_alone(self, context: BatchContext) -> bool:
-        """Whether a gradient check may leave its comparison of the whole batch to the audit that follows it.
-
-        It may not if audits are off, or if other ranks or overlapping batches rely on the check's result before then.
-        """
-        has_company = context.weighs_ranks or self._model.is_sharded or context.num_overlapping > 1
-        return context.tuning.audit is not None and not has_company
-
     def _against_repeated_calls(self) -> Refusal | None:
         """Return a refusal if a call of the loss cannot be undone, unless the options need several. Warn once."""
         search = self._model.last_search.search
@@ -429,91 +288,6 @@ class Chooser:
             self._has_warned_of_calls = True
             warn(f"{text}. {consequence}. {remedy}.", ScheduleWarning)
         return None if needs_calls else Refusal(Code.CHANGES_STATE, text)
-
-    def _against_splitting(self, request: SplitRequest, verdict: Verdict, retry: Retry) -> Refusal | None:
-        """Return a reason against splitting that holds whatever a check would show, or None."""
-        if refusal := retry.refusals.get(Feature.SPLIT):
-            return refusal
-        if refusal := self._model.batch_norm():
-            return refusal
-        if reason := self_tests.obstacle(self_tests.MICROBATCHES):
-            return Refusal(Code.TORCH_INTERFACE, reason)
-        if self._is_bounded and self._model.wrappers:
-            return _JOINED
-        if request.count or request.needs_microbatches:  # even where they are slower
-            return None
-        if request.is_on_gpu:
-            return _ON_GPU
-        return _CASTS if self._model.wrappers and self._casts_weights(verdict) else None
-
-    def _forced(self, rows: Rows, count: int, whole: Split) -> Split:
-        """Split a batch that would stay whole, because the user has asked for ``count`` microbatches."""
-        min_rows = 2 if self._model.batch_norm() else 1  # BatchNorm raises on one sample
-        possible = min(count, rows.size // min_rows)
-        if possible < count and self._model.communicates:
-            raise ValueError(
-                f"microbatches={count} needs a larger batch than {rows.size} samples, since every rank must run as "
-                "many backwards."
-            )
-        if possible < 2:
-            return whole
-        reason = f"microbatches={count} was asked for, although {whole.reason}"
-        warn(
-            f"{reason}. The gradient is the mean over the microbatches, and may differ from the whole batch's.",
-            ScheduleWarning,
-        )
-        groups = [group.tolist() for group in torch.arange(rows.size).tensor_split(possible)]
-        return Split.unchecked(rows, groups, reason)
-
-    def _num_waves(self) -> int:
-        return min(self._waves, torch.get_num_threads()) if self._is_cpu else 1  # one stream overlaps nothing
-
-    def _tail(self, split: Split, *, shares_work: bool) -> Tail:
-        """Choose how the last backward of tick-tock uses the threads that become idle.
-
-        With ``"shared"`` the idle wave computes weight gradients. With ``"alone"`` the last backward waits for the
-        earlier ones, and takes all threads. With ``"unchanged"`` the threads stay idle.
-        """
-        if not self._model.is_mostly_frozen():
-            return "shared" if shares_work else "unchanged"
-        # There are hardly any weight gradients to share. Taking all threads pays unless it means a long wait.
-        previous, last = (elements_of(microbatch.batch) for microbatch in split.microbatches[-2:])
-        return "alone" if self._options.tuning.all_threads and last >= _ABOUT_AS_LARGE * previous else "unchanged"
-
-    def _may_split_backward(self, verdict: Verdict | None) -> bool:
-        """Whether a second wave may compute the weight gradients of a whole batch.
-
-        That pays only if large convolutions have most of the work. The first batch of a kind tries it. If it does
-        not pay or is not possible, that batch sets ``verdict.obstacle``, so that later batches do not try.
-        """
-        if verdict is None or verdict.obstacle is not None:
-            return False
-        # Under autocast a convolution reads a copy of its weight, whose gradient only autograd can pass on.
-        return not self._model.is_mostly_frozen() and not is_autocast(self._model, self._options)
-
-    def _num_joined(self, split: Split) -> int:
-        """Return how many microbatches the last backward must take together to hide what the ranks send.
-
-        Such *joined* microbatches go backward through each layer together, so that the layer's gradient is complete
-        early and can be sent while the layers below compute.
-        """
-        verdict = split.verdict
-        if not self._may_join or verdict is None or verdict.evidence.cost is None or self._casts_weights(verdict):
-            return 1
-        per_element = verdict.evidence.cost.computed_in(arithmetic_of(self._model, self._options)).per_element
-        works = [elements_of(microbatch.batch) * per_element for microbatch in split.microbatches]
-        return cost.num_joined(works, split.overlapped_bytes, torch.get_num_threads())
-
-    def _with_allowed_threads(self, schedule: Schedule) -> Schedule:
-        """Under ``all_threads=False`` an action that runs alone takes no more threads than the others."""
-        if self._options.tuning.all_threads:
-            return schedule
-        share = min(action.threads for action in schedule.actions)
-        return replace(schedule, actions=tuple(action._replace(threads=share) for action in schedule.actions))
-
-    def _casts_weights(self, verdict: Verdict) -> bool:
-        """Whether each forward keeps 16-bit copies of the weights, which microbatches that are joined would add up."""
-        return is_autocast(self._model, self._options) or verdict.casts_weights
 
 
 def notes_on(refusals: Sequence[Refusal]) -> list[str]:

@@ -252,7 +252,7 @@ class Overlapper:
         threads = torch.get_num_threads()
         if not self._is_cpu or num_batches == 1:  # the streams of a GPU overlap what one thread launches
             return schedules.serial(num_batches, threads)
-        return self._runner.chooser.tick_tock(num_batches)
+        return self._runner.chooser.scheduler.tick_tock(num_batches)
 
     def _audit(self, verdict: OverlapVerdict, pair: Sequence[ChosenBatch], first: BatchContext) -> None:
         setting = self._options.tuning.audit

@@ -181,7 +181,7 @@ class BatchWeight:
         weight = self._samples if returned is None or self._is_under_ddp else returned
         counts = {}
         if self._counts_tokens and returned is None:
-            counts = self._chooser.counts(self._context, self._samples or 0, targets)
+            counts = self._chooser.splits.counts(self._context, self._samples or 0, targets)
 
         self.value = weight
         relative_to_ranks = 1.0
