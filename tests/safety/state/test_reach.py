@@ -2,6 +2,7 @@
 
 import array
 import collections
+import importlib
 import operator
 import queue
 import threading
@@ -18,7 +19,7 @@ import wavelet
 from tests.support.texts import Text, assert_close, classify, gradients, path_of, texts
 from wavelet.model.module_tree import ModuleTree
 from wavelet.safety.state import user_code
-from wavelet.safety.state.loss_state import MAX_BYTES, LossState
+from wavelet.safety.state.loss_state import MAX_BYTES, LossState, iterator_in
 from wavelet.safety.state.reach import MAX_ITEMS, Reach
 
 from .test_loss_state import NEW_LINE_AT, STEPS, assert_as_in_plain_loop
@@ -294,6 +295,22 @@ def test_an_installed_loss_and_its_owner_count_as_the_users(monkeypatch):
     with LossState(trainer.loss, nn.Identity()):
         trainer.loss(None, None)
     assert not trainer.sizes
+
+
+def test_a_package_on_the_python_path_is_installed_but_the_users_file_beside_it_is_not(tmp_path, monkeypatch):
+    source = "import itertools\nCOUNTER = itertools.count()\ndef never_called():\n    return next(COUNTER)\n"
+    for name in ("installed_by_pip", "written_by_user"):
+        (tmp_path / f"{name}.py").write_text(source)
+    (tmp_path / "installed_by_pip-1.0.dist-info").mkdir()
+    (tmp_path / "installed_by_pip-1.0.dist-info" / "RECORD").write_text("installed_by_pip.py,sha256=0,1\n")
+    monkeypatch.syspath_prepend(tmp_path)
+
+    def iterator_behind(name):
+        function = importlib.import_module(name).never_called
+        return iterator_in(Reach(lambda model, batch: function, ModuleTree(nn.Identity())))
+
+    assert not iterator_behind("installed_by_pip")
+    assert iterator_behind("written_by_user") == "COUNTER"
 
 
 class Meter:

@@ -9,6 +9,7 @@
 
 from __future__ import annotations
 
+import csv
 import dis
 import inspect
 import os
@@ -16,8 +17,9 @@ import site
 import sys
 import sysconfig
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import lru_cache, partial
+from functools import cache, lru_cache, partial
 from pathlib import Path
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
@@ -36,7 +38,7 @@ _LIBRARY_FILES = ("<frozen ", *(f"{folder}{os.sep}" for folder in _LIBRARY_FOLDE
 """The path prefixes of library files."""
 _NEVER_USERS = frozenset({"torch", "wavelet", *sys.stdlib_module_names})
 _MAX_REMEMBERED_FUNCTIONS = 4096
-"""The cache size of `names_in`. It exceeds what a loss needs, but is finite, as a program may keep generating code."""
+"""The size of the caches here. It exceeds what a loss needs, but is finite, as a program may keep generating code."""
 _SKIPPED_OPCODES = frozenset({"COPY", "DUP_TOP", "EXTENDED_ARG"})
 """The bytecode instructions that may stand between an object and its attribute, as in an augmented assignment."""
 
@@ -97,7 +99,7 @@ class UsersModules:
     def define(self, definition: type | ModuleType | FunctionType) -> bool:
         """Whether a class, a Python module or a function is the user's."""
         if isinstance(definition, FunctionType):  # a decorator copies ``__module__``, but not the globals
-            is_in_library = definition.__code__.co_filename.startswith(_LIBRARY_FILES)
+            is_in_library = is_library_file(definition.__code__.co_filename)
             return not is_in_library or definition.__globals__.get("__name__") in self._loss_modules
         if isinstance(definition, type) and definition.__module__ in self._loss_modules:
             return True
@@ -117,7 +119,23 @@ def is_installed(definition: type | ModuleType) -> bool:
 
 def is_library_file(path: str) -> bool:
     """Whether a source file belongs to the standard library or an installed package."""
-    return path.startswith(_LIBRARY_FILES)
+    return path.startswith(_LIBRARY_FILES) or _is_installed_elsewhere(path)
+
+
+@lru_cache(maxsize=_MAX_REMEMBERED_FUNCTIONS)
+def _is_installed_elsewhere(path: str) -> bool:
+    """Whether an installer has put a file into another folder, as ``pip --target`` does, maybe beside the user's."""
+    file = Path(path)
+    return any(file.relative_to(folder).as_posix() in _installed_files(folder) for folder in file.parents)
+
+
+@cache
+def _installed_files(folder: Path) -> set[str]:
+    files: set[str] = set()
+    with suppress(OSError, ValueError, csv.Error):  # a file that is not known to be installed is the user's
+        for record in folder.glob("*.dist-info/RECORD"):
+            files.update(row[0] for row in csv.reader(record.read_text("utf-8").splitlines()) if row)
+    return files
 
 
 @dataclass
