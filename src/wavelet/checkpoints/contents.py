@@ -210,7 +210,6 @@ def for_another_number(first: dict[str, Any], own: dict[str, Any] | None, rank: 
     Args:
         first: The saved state of rank 0, whose buffers all ranks get.
         own: The saved state of this rank, which supplies the random state, or None for a new rank.
-        rank: The index of this rank.
     """
     kept = first["kept"]
     is_open = any(kept["num_folded"])

@@ -35,7 +35,6 @@ class IndexEntry(NamedTuple):
     """The description and the location of one stored tensor.
 
     Args:
-        dtype: The tensor's dtype.
         size: The tensor's shape.
         file: The name of a file in the checkpoint's folder.
         offset: The position of the serialized tensor in the file, in bytes.

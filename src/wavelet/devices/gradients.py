@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import itertools
+import operator
+from collections.abc import Iterable, Sequence
 from itertools import compress
 
 import numpy
@@ -138,6 +140,11 @@ def of_trained(parameters: Sequence[nn.Parameter], gradients: Gradients) -> Grad
     return [
         gradient if parameter.requires_grad else None for parameter, gradient in zip(parameters, gradients, strict=True)
     ]
+
+
+def has_gradients(parameters: Iterable[Tensor]) -> bool:
+    """Whether any parameter has a ``.grad``. Each step asks, so this makes no Python call for each parameter."""
+    return any(map(operator.is_not, map(operator.attrgetter("grad"), parameters), itertools.repeat(None)))
 
 
 def take_gradients(parameters: Sequence[nn.Parameter]) -> Gradients:

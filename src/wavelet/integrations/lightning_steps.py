@@ -41,7 +41,6 @@ class LightningSteps:
        it, and the ranks synchronize only afterwards.
 
     Args:
-        module: The LightningModule.
         options: The keyword arguments of `wavelet.Wavelet`.
         is_overridden: Lightning's function that tells whether a module or callback overrides the named hook.
         stack: The caller closes this stack when training ends, which removes the hooks.

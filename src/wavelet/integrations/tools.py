@@ -22,7 +22,6 @@ def check_options(options: Mapping[str, Any], told: Mapping[str, str], own: Coll
     """Validate the names of the engine's options, and return a copy of the options.
 
     Args:
-        options: The options that the user gave.
         told: The options that must be set in the framework instead, each with advice on how to set it there.
         own: The names of further options, which are for the integration and not for the engine.
 
@@ -116,11 +115,6 @@ def num_labels(inputs: Mapping[str, Any], *, shifts: bool) -> int | None:
     if shifts and "shift_labels" not in inputs and labels.dim() > 1:
         labels = labels[..., 1:]
     return int(labels.ne(-100).sum())
-
-
-def has_gradients(model: nn.Module) -> bool:
-    """Whether a backward has run on the model since its gradients were last dropped."""
-    return any(parameter.grad is not None for parameter in model.parameters())
 
 
 @contextmanager

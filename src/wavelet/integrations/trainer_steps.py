@@ -19,12 +19,13 @@ from transformers import Trainer
 
 from wavelet._utils.attributes import replaced_attributes
 from wavelet._utils.text.warnings import BudgetWarning, ScheduleWarning, WaveletWarning, warn
+from wavelet.devices.gradients import has_gradients
 from wavelet.integrations import trl
 from wavelet.integrations.ddp import Buffers
 from wavelet.integrations.gradient import Compute, ToolGradient
 from wavelet.integrations.recording import Recording
 from wavelet.integrations.summary import SUMMARY
-from wavelet.integrations.tools import has_gradients, replaced, scale_of
+from wavelet.integrations.tools import replaced, scale_of
 from wavelet.safety.state.user_code import UserCode
 from wavelet.waves.schedules import Schedule
 
@@ -160,7 +161,7 @@ class TrainerSteps:
         ):
             loss = self._plain_step(*args, **kwargs)
         # A step that calls loss.backward() shows only in the gradients. One that skips its batch leaves none.
-        if self._has_own_backward or (not self._num_taken and has_gradients(trainer.model)):
+        if self._has_own_backward or (not self._num_taken and has_gradients(trainer.model.parameters())):
             self._report_own_backward(is_only_one=self._num_taken == num_taken)
         if trainer.accelerator.sync_gradients:
             self._gradient.finish_update()

@@ -116,7 +116,6 @@ class SavedByNode(NamedTuple):
     """The dense tensors that one node of a graph has saved.
 
     Args:
-        node: The autograd node.
         number: How many nodes the forward had made before this node.
         parameters: The parameters that the node has saved, whole or as views.
         statistics: BatchNorm's running statistics, if the node reads them.

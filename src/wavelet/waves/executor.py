@@ -67,7 +67,6 @@ class Executor:
     """Owns the waves' threads, which start when a schedule first needs them.
 
     Args:
-        device: The model's device.
         timeout: The seconds without progress before a wait raises `NoProgressError`.
 
     Attributes:

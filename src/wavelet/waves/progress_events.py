@@ -13,7 +13,6 @@ class Event(NamedTuple):
 
     Args:
         seconds: The time on the device's clock. While batches run it is a device marker, which `timed` converts.
-        batch: The number of the batch.
         what: One of ``waits`` or ``starts`` (before and after a gate), ``forward_done``, ``left``, ``backward_done``,
             ``updates``, ``update_done``.
         where: The block that the forward waits for or starts, or the position that the backward has reached.

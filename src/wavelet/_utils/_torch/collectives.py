@@ -33,21 +33,13 @@ def has_other_ranks() -> bool:
 
 def noticing_collectives(notice: Callable[[], object]) -> AbstractContextManager[None]:
     """Call ``notice`` before each collective that this thread calls through ``torch.distributed``. It may raise."""
-    return _PATCH.reporting_to(notice)
+    return _PATCH.reporting_to(lambda *_: notice())
 
 
 def _install(stack: ExitStack) -> None:
-    def noticed(method: Callable[..., Any]) -> Callable[..., Any]:
-        def communicate(*args: Any, **kwargs: Any) -> Any:
-            for notice in _PATCH.listeners:
-                notice()
-            return delegate(method, *args, **kwargs)
-
-        return communicate
-
     for name in list(vars(dist.ProcessGroup)):
         if name.lstrip("_").startswith(_COMMUNICATING_METHODS):
-            wrap_attribute(stack, dist.ProcessGroup, name, noticed)
+            wrap_attribute(stack, dist.ProcessGroup, name, _PATCH.reporting)
 
 
 _PATCH = NoticingPatch("collectives", _install)

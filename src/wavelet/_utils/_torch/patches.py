@@ -12,6 +12,8 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
+from wavelet._utils.blame import delegate
+
 PATCHES: dict[str, Patch] = {}
 """All patches, by their names."""
 
@@ -65,6 +67,16 @@ class NoticingPatch(Patch):
     def listeners(self) -> tuple[Callable[..., object], ...]:
         """The listeners of the current thread."""
         return getattr(self._local, "listeners", ())
+
+    def reporting(self, original: Callable[..., Any]) -> Callable[..., Any]:
+        """Return a replacement for a function, which first gives the listeners its positional and named arguments."""
+
+        def report_and_call(*args: Any, **kwargs: Any) -> Any:
+            for listener in self.listeners:
+                listener(args, kwargs)
+            return delegate(original, *args, **kwargs)
+
+        return report_and_call
 
     @contextmanager
     def reporting_to(self, listener: Callable[..., object]) -> Iterator[None]:

@@ -9,26 +9,16 @@ from typing import Any
 import torch
 
 from wavelet._utils._torch.patches import NoticingPatch, wrap_attribute
-from wavelet._utils.blame import delegate
 
 
 def noticing_scripts(notice: Callable[[Sequence[Any]], object]) -> AbstractContextManager[None]:
     """Call ``notice`` with the arguments, before this thread calls a scripted or traced function or module."""
-    return _PATCH.reporting_to(notice)
-
-
-def _noticed(original: Any) -> Any:
-    def call(script: Any, /, *args: Any, **kwargs: Any) -> Any:
-        for notice in _PATCH.listeners:
-            notice((*args, *kwargs.values()))
-        return delegate(original, script, *args, **kwargs)
-
-    return call
+    return _PATCH.reporting_to(lambda args, kwargs: notice((*args[1:], *kwargs.values())))
 
 
 def _install(stack: ExitStack) -> None:
     for kind in (torch._C.ScriptFunction, torch._C.ScriptMethod):
-        wrap_attribute(stack, kind, "__call__", _noticed)
+        wrap_attribute(stack, kind, "__call__", _PATCH.reporting)
 
 
 _PATCH = NoticingPatch("scripts", _install)

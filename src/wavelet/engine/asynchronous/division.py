@@ -27,7 +27,6 @@ class Division:
     """Splits an engine's batches into parts for the waves, and keeps the findings of the split check.
 
     Args:
-        num_waves: The number of waves.
         least: The smallest number of samples in a part.
         whole: The settings that messages recommend for keeping batches whole, as a template for the number of waves.
             See `wavelet.engine.common.tool.Words.whole`.

@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 from wavelet.batch.samples import Part
 from wavelet.devices import Device, move, tensors_in
 from wavelet.devices.device import RandomState, autocasting
-from wavelet.devices.gradients import Gradients, give_gradients, take_gradients
+from wavelet.devices.gradients import Gradients, give_gradients, has_gradients, take_gradients
 from wavelet.engine.asynchronous.counts import Counts, kept
 from wavelet.engine.asynchronous.describing import PartSchedule
 from wavelet.engine.asynchronous.hidden_state import (
@@ -87,7 +87,6 @@ class Forward:
     each batch once (see `Counts`).
 
     Args:
-        options: The engine's options.
         device: The device that runs the forwards.
         buffers: The snapshot of the buffers to start from. Each forward updates it.
         user_state: Tracks the user's model and optimizer, and receives the buffers and attributes that a forward
@@ -353,7 +352,7 @@ def _own_backward(user_state: UserState, wave: Wave) -> Iterator[Gradients]:
         take_gradients(parameters)
         give_gradients(parameters, before)
         raise
-    if any(parameter.grad is not None for parameter in parameters):
+    if has_gradients(parameters):
         left += take_gradients(parameters)
     give_gradients(parameters, total)
 

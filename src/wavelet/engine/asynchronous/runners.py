@@ -71,7 +71,6 @@ class Runners:
     """One runner for each replica. They share their verdicts, so that a check or an audit of one holds for all.
 
     Args:
-        waves, device, options: The engine's waves, device and options.
         obstacle: The reason from `against_runners` why no runner can be used, or an empty string.
 
     Attributes:

@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from wavelet.devices.gradients import has_gradients
 from wavelet.devices.shards import local
 from wavelet.engine.asynchronous.replica import Replica
 from wavelet.exchange.exchange import Gradients
@@ -53,7 +54,7 @@ class ShardedReplica(Replica):
 
         The scaling is needed because FSDP2 reduces gradients with an unweighted mean.
         """
-        if any(parameter.grad is not None for parameter in self._dtensors):
+        if has_gradients(self._dtensors):
             raise ValueError("a loss of a sharded model must not run a backward of its own: return all of the loss.")
         if weight is not None:
             total = torch.tensor(weight, dtype=torch.float64, device=loss.device)

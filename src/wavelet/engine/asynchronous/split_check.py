@@ -60,7 +60,6 @@ def check_parts(
 
     Args:
         model: The replica of an idle wave.
-        options: The engine's options.
         part: The whole batch that is being divided, with at least two samples.
         samples: The helper that locates and selects the batch's samples.
         device: The device that runs the check.

@@ -19,6 +19,7 @@ from wavelet._utils._torch.tensors import version_of, without_subclass_overrides
 from wavelet._utils.text.warnings import TrainingWarning, warn
 from wavelet.devices import local
 from wavelet.devices.fingerprint import fingerprints
+from wavelet.devices.gradients import has_gradients
 from wavelet.engine.asynchronous.replica import Replica
 from wavelet.engine.asynchronous.rules.rule import UpdateRule
 from wavelet.engine.common.guarded import Guard
@@ -190,7 +191,7 @@ class UserState:
         changed = list(map(operator.ne, fingerprints(self.parameters), self._fingerprints))
         for index in itertools.compress(range(len(changed)), changed):
             rule.write(index, own[index].data)
-        if any(parameter.grad is not None for parameter in itertools.compress(self.parameters, changed)):
+        if has_gradients(itertools.compress(self.parameters, changed)):
             warn(
                 "the model was trained between two batches, with gradients that are not the engine's: if a backward() "
                 "and an optimizer.step() are left in your loop, delete them, as engine.step() makes the updates.",

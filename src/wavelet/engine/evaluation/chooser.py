@@ -15,7 +15,7 @@ from wavelet.decisions.refusal import Code, Feature, Refusal
 from wavelet.engine.evaluation.attempts import EvaluatedOperators, EvaluatedPath
 from wavelet.engine.runner.choosing.choice import MAX_KINDS, BatchChoice
 from wavelet.engine.runner.choosing.chooser import Chooser
-from wavelet.engine.runner.choosing.fast_paths import FastChoice, is_lasting
+from wavelet.engine.runner.choosing.fast_paths import TORCHS_ENCODER, FastChoice, is_lasting
 from wavelet.engine.runner.choosing.listing import Listing
 from wavelet.engine.runner.choosing.parts import TOO_SMALL
 from wavelet.engine.runner.context import BatchContext
@@ -32,7 +32,6 @@ _NO_KERNEL = Refusal(Code.NOT_FASTER, "the batch has nothing to skip, and no ker
 _COMMUNICATES = Refusal(Code.COMMUNICATES, "the model's forward may communicate with other ranks")
 _LAZY = Refusal(Code.LAZY_PARAMETERS, "the model has lazy parameters")
 _COMPILED = Refusal(Code.COMPILED, "a module is compiled")
-_TORCHS_ENCODER = Refusal(Code.NOT_FASTER, "an nn.TransformerEncoder in evaluation mode takes torch's own fused path")
 _TOO_MANY_KINDS = Refusal(Code.TOO_MANY_KINDS, f"more than {MAX_KINDS} differently structured batches were checked")
 _SAVED_BY_IMAGE_KERNELS, _SAVED_BY_OTHER_KERNELS = 0.15, 0.03
 """The share of a forward's time that kernels are expected to save without skipping. The first share is low enough to
@@ -84,7 +83,7 @@ class EvaluationChooser(Chooser):
         if model.is_compiled():
             return _COMPILED
         if any(isinstance(layer, nn.TransformerEncoderLayer) and not layer.training for layer in model.all_modules()):
-            return _TORCHS_ENCODER
+            return TORCHS_ENCODER
         if context.kind not in self.fast_paths.verdicts and len(self.fast_paths.verdicts) >= MAX_KINDS:
             return _TOO_MANY_KINDS
         assert self._guard is not None

@@ -92,7 +92,6 @@ class EvaluationRuntime:
         """Return a batch's result, once no other thread evaluates the model.
 
         Args:
-            batch: The batch as the user gave it.
             function: Computes the result for a copy of the batch, or for the samples of a check. It may be called
                 several times, always under ``no_grad``, and only its last call can count. What that call does to the
                 copy is then done to the batch.

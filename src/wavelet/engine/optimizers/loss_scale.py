@@ -20,7 +20,6 @@ class LossScale:
 
     Args:
         scaler: The user's GradScaler, which receives the newest scale in `publish`.
-        num_waves: The number of waves.
     """
 
     def __init__(self, scaler: torch.amp.GradScaler, num_waves: int) -> None:

@@ -23,7 +23,6 @@ class BatchContext:
     """One batch, and its place in the training. The properties are computed lazily.
 
     Args:
-        batch: The batch as the user gave it.
         model: The engine's wrapper around the user's model, with cached lists of its modules and parameters.
         tuning: The engine's switches for splitting, skipping, the kernels and audits.
         number: The batch's number, counted from 0.

@@ -108,7 +108,7 @@ class Model:
             optimized = [parameter for parameter in optimized if not hasattr(parameter, "device_mesh")]
         by_id = {id(parameter): parameter for parameter in (*self.tree.parameters, *optimized)}
         self.parameters: list[nn.Parameter] = list(by_id.values())
-        self.ever_trained.update(id(parameter) for parameter in self.parameters if parameter.requires_grad)
+        self.ever_trained.update(map(id, filter(attrgetter("requires_grad"), self.parameters)))
 
         self.buffers = self.tree.buffers
         self.has_tokens = bool(self.tree.of_kind(nn.Embedding))
@@ -202,7 +202,7 @@ class Model:
         """Return a reason other than communication why the model needs the plain loop's backward, or None."""
         if self.is_lazy:
             return Refusal(Code.LAZY_PARAMETERS, "the model has lazy parameters")
-        is_on_one_device = all(parameter.device == self.device for parameter in self.parameters)
+        is_on_one_device = set(map(attrgetter("device"), self.parameters)) == {self.device}
         if not is_on_one_device or self.device.type not in ("cpu", "cuda"):
             return Refusal(Code.SEVERAL_DEVICES, "waves need the whole model on the CPU or on one CUDA device")
         if any(map(has_gradient_hooks, self.parameters)):

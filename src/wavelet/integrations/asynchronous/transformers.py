@@ -17,13 +17,14 @@ from torch.optim import Optimizer
 from transformers import TrainerCallback
 
 from wavelet._utils._torch.optimizers import as_step_of, mark_stepped
+from wavelet.devices.gradients import has_gradients
 from wavelet.engine import Wavelet
 from wavelet.engine.common.tool import Tool, ToolLoss, Words
 from wavelet.engine.optimizers import rule_named
 from wavelet.integrations import trl
 from wavelet.integrations.gradient import RecordedBatch
 from wavelet.integrations.recording import Recording
-from wavelet.integrations.tools import has_gradients, is_check_copy, last_norm, refuse_asynchronous, replaced, rule_of
+from wavelet.integrations.tools import is_check_copy, last_norm, refuse_asynchronous, replaced, rule_of
 from wavelet.integrations.trainer_steps import is_defined_in, is_original, recording_logs, user_code
 from wavelet.model.loss import num_targets
 from wavelet.safety.state.user_code import UserCode
@@ -116,7 +117,7 @@ class AsynchronousTrainerSteps(Tool):
 
     def _outermost_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         loss = step(*args, **kwargs)
-        if not self._has_begun and has_gradients(self._trainer.model):
+        if not self._has_begun and has_gradients(self._trainer.model.parameters()):
             raise ValueError(_OWN_BACKWARD)
         return loss
 

@@ -20,7 +20,6 @@ class _Method(NamedTuple):
     """A method of the Trainer during which it has the mixin.
 
     Args:
-        name: The method's name.
         runner: The name of the mixin's method that runs it, given the plain call and a new `ScheduleLog`.
         activity: What its batches count as.
     """

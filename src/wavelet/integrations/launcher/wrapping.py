@@ -43,7 +43,6 @@ class FrameworkPatch:
     A new patch undoes an earlier patch of its class. Among patches of different classes, the latest handles a trainer.
 
     Attributes:
-        options: The arguments for the engine.
         is_unedited: Whether the script was written without Wavelet in mind, so that the launcher's safe rules hold.
         schedule_log: The log of the last training.
     """

@@ -39,7 +39,6 @@ class Form(NamedTuple):
 
     Args:
         weighting: The name of the weighting that gives a microbatch's count, such as its number of labels.
-        kinds: The kind of each term.
         counted: Whether each term's coefficient is its scale divided by the count, rather than the scale itself.
         scales: Each term's scale at the last check.
         ones: The number of each term's divisors that are the constant 1.

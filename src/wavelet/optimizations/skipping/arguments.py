@@ -87,7 +87,6 @@ def index_of_tokens(index: tuple[Any, ...], are_full: list[bool], num_dims: int)
     """Return the part of an index that selects tokens; None unless it is known to keep all of their features.
 
     Args:
-        index: The items of the index.
         are_full: Whether each item is a full slice.
         num_dims: The number of dimensions of the indexed tensor.
     """

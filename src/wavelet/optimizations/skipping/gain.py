@@ -24,7 +24,6 @@ class SkippingGain(NamedTuple):
     """What one batch would gain from skipping.
 
     Args:
-        batch: The batch as the user gave it.
         padding: Returns the batch's padding, for which the host may have to wait for a GPU.
         verdict: What the checks have measured for this kind of batch: the cost of a forward, and the share of a real
             token's products that is still computed.

@@ -36,9 +36,7 @@ class Outcome:
     up to ``seconds``.
 
     Args:
-        strategy: The strategy's name.
         of_weights: Whether the strategy periodically exchanges weights instead of gradients.
-        num_ranks: The number of ranks.
         seconds: The duration of an iteration, until its last rank has finished.
         compute_seconds: The time in which a rank computes.
         exposed_seconds: The time in which a rank is idle during an exchange.
@@ -66,7 +64,6 @@ def simulate_strategy(strategy: SimulatedStrategy, layers: Layers, cluster: Clus
     """Simulate one strategy in the steady state.
 
     Args:
-        strategy: The strategy to simulate.
         layers: The layer costs with the strategy's number of waves.
         cluster: The hosts and their links.
         alone: The seconds per iteration of the plain loop on one rank of speed 1.
@@ -110,7 +107,6 @@ def compare(
     """Simulate every strategy on one cluster.
 
     Args:
-        strategies: The strategies to simulate.
         layers_for: A function that returns the layer costs under a strategy.
         cluster: The hosts and their links.
         alone: The seconds per iteration of the plain loop on one rank of speed 1.
@@ -126,7 +122,6 @@ class Area(NamedTuple):
     """A range of bandwidths in which the same strategy is recommended.
 
     Args:
-        strategy: The strategy's name.
         first: The lowest bandwidth, in bytes per second.
         last: The highest bandwidth, in bytes per second.
     """

@@ -109,7 +109,6 @@ class Dag:
         """Add a backward as a chain of tasks, and return their indexes by the number of layers finished so far.
 
         Args:
-            iteration: The index of the iteration.
             after: The index of the forward's task.
             ends: The numbers of finished layers at which a task ends. The last task always ends after all layers.
             lane: The lane that runs the backward.

@@ -182,7 +182,6 @@ def fast_waves(workload: Workload, num_waves: int, bucket_bytes: float, *, predi
 
     Args:
         workload: A batch as measured under the default, synchronous rule.
-        num_waves: The number of waves.
         bucket_bytes: The size at which a bucket of gradients is closed.
         predicts: Whether the waves divide each batch, and all but the last send a coarse gradient for a prediction.
             The time that packing it takes is left out.

@@ -273,7 +273,6 @@ class Checker(CheckClock):
         precision: The precision that the engine's options set. The caller's own autocast is read at each check.
         has_one_forward: Whether the checked feature calls the loss once per batch; see `Probe.expect_one_forward`.
         may_write_own_tensors: Whether such a call may write to tensors that it holds, since shadows verify that.
-        model, loss, device: The engine's model, loss function and device.
     """
 
     def __init__(

@@ -40,7 +40,6 @@ def resting_bytes(profile: Profile, waves: int, update: str, accumulate: int) ->
 
     Args:
         profile: The profile, which has the size of one copy of each.
-        waves: The number of waves.
         update: The name of the update rule.
         accumulate: The number of batches per update.
     """

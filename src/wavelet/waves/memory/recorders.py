@@ -62,7 +62,6 @@ class BytesRecorder(Watcher):
 
     Args:
         model: The model whose blocks are measured.
-        num_blocks: The number of blocks.
         device: The device whose memory is measured.
         batch_bytes: The size of the batch, if it was on the device before the step.
         gradients_stay: Whether the gradients outlive the step, and therefore count as resting memory.

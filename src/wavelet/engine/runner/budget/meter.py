@@ -75,7 +75,6 @@ class Meter(CheckClock):
     The base class `CheckClock` adds up the time that the measurements take.
 
     Args:
-        model, device, options: The engine's model, device and options.
         blocks: The names of the modules that start the blocks, or None to find them automatically.
 
     Attributes:

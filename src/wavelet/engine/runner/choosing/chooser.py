@@ -64,7 +64,6 @@ class Chooser:
     tells that guard which calls may be repeated, and the guard can demand the plain loop.
 
     Args:
-        waves: The engine's number of waves.
         verdicts: The verdicts on splitting to start from.
         first: The chooser of another replica of the model. If given, this chooser shares all of its verdicts.
         is_bounded: Whether the choices must fit into a budget that has no room to spare.

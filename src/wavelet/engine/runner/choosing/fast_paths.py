@@ -43,7 +43,7 @@ _UNCONFIRMED = Refusal(Code.TOO_LITTLE_TO_SKIP, "the checked samples have given 
 _NOT_WANTED = Refusal(Code.NOT_WANTED, "the options leave skipping off", TOKENS)
 _NOTHING_TO_SKIP = Refusal(Code.TOO_LITTLE_TO_SKIP, "the batch has no tokens or features that can be skipped", TOKENS)
 _EVALUATES = Refusal(Code.NOT_FASTER, "the model is in evaluation mode", DROPOUT)
-_TORCHS_ENCODER = Refusal(Code.NOT_FASTER, "an nn.TransformerEncoder in evaluation mode takes torch's own fused path")
+TORCHS_ENCODER = Refusal(Code.NOT_FASTER, "an nn.TransformerEncoder in evaluation mode takes torch's own fused path")
 _TOO_LITTLE_BESIDE_IMAGES = Refusal(Code.NOT_FASTER, "a convolutional network in 16 bits has too little work for it")
 _EARLIER_IMAGES_IN_16_BITS = IMAGES_IN_16_BITS._replace(
     text="the convolutions computed in 16 bits in an earlier batch, and only a resumed run looks at them again"
@@ -473,7 +473,7 @@ class FastPaths:
         if self.is_tiny(context):  # under a budget, a tiny batch takes no shortcut
             return TOO_SMALL
         if not allows_function_mode(self._model.all_modules()):  # and no check would show the difference
-            return _TORCHS_ENCODER
+            return TORCHS_ENCODER
         return self._against_fast_path(context)
 
     def _work_of(self, context: BatchContext) -> float:

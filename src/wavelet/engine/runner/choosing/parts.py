@@ -66,7 +66,6 @@ class Parts:
     """What the options, the model and the device say about each part.
 
     Args:
-        is_cpu: Whether the model is on a CPU.
         is_bounded: Whether a forward must take no more memory than a budget has measured for it.
     """
 

@@ -27,7 +27,6 @@ class Scheduler:
     """Picks a builder from `wavelet.waves.schedules`, and its numbers of waves and threads.
 
     Args:
-        waves: The engine's number of waves.
         is_bounded: Whether the schedules must fit into a budget that has no room to spare.
     """
 

@@ -127,7 +127,6 @@ def check(call: ModuleCall, sides: Sequence[Side], device: Device, room: float, 
     Args:
         call: The untrimmed call to check.
         sides: The groups of padded arguments that may be trimmed.
-        device: The model's device.
         room: The bytes that the check may take.
         fast: The batch's fast path if it skips tokens, or None.
 

@@ -63,7 +63,6 @@ class Forwards:
 
     Args:
         call, finding: The module call, and the result of its independence check.
-        device: The model's device.
         fast: The batch's fast path if it skips tokens, or None.
         real: A mask of the real tokens for each argument that holds per-token activations.
     """

@@ -33,7 +33,6 @@ class Sizes:
         forwards: The runner of the call's forwards.
         footprint: The memory measurements so far for this kind of call.
         room: The bytes available for the activations of all waves.
-        timeout: The engine's timeout in seconds.
     """
 
     forwards: Forwards

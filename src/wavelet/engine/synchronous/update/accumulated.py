@@ -109,11 +109,9 @@ class BatchWeight:
     """Weighs a batch by its samples, its tokens, or the ``"weight"`` that its loss returns.
 
     Args:
-        context: The batch's context.
         chooser: The chooser, which knows the counts, such as of tokens, that the batch's loss may divide by.
         ranks, sharding: The connections to the other ranks under an exchange and under FSDP. Each may be None.
         accumulated: The earlier batches of the update.
-        scale: The loss scale.
         may_count_tokens: Whether the ranks may be weighted by the counts that their losses divide by, and not by
             samples.
 

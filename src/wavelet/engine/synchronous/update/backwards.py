@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from wavelet._utils._torch.optimizers import add_step_listener, remove_step_listener
+from wavelet.devices.gradients import has_gradients
 from wavelet.engine.common.step import Step
 from wavelet.engine.optimizers import members, optimizer_step
 from wavelet.engine.runner.attempts.shares import GradientRequest
@@ -49,10 +50,10 @@ class BackwardCalls:
         """
         with self._core.call(), self._core.copying(batch), ExitStack() as stack:
             self._core.note_backward()
-            has_gradients = self._has_gradients()
+            accumulates = has_gradients(self._model.parameters)
             # The user's loop may step after any batch, so each batch is treated as the last of its update.
             context = self._core.context(
-                batch, is_last=True, accumulates=has_gradients, sends=sync, overlap=num_overlapping
+                batch, is_last=True, accumulates=accumulates, sends=sync, overlap=num_overlapping
             )
             request = self._request_for(scale)
             if not sync:
@@ -64,7 +65,7 @@ class BackwardCalls:
             if self._ranks is not None and reduces:
                 self._core.updater.divide(self._ranks.finish())  # wait for the ranks' sum, and turn it into their mean
             step = self._core.finished(shares, None, self._core.runner.schedule)  # no update, so no gradient norm
-        self._lost_gradients.note_backward(self._model.parameters, had_gradients=has_gradients)
+        self._lost_gradients.note_backward(self._model.parameters, had_gradients=accumulates)
         return step
 
     def backward_many(self, batches: Sequence[Any], scales: Sequence[float | Tensor], *, sync: bool) -> list[Step]:
@@ -83,17 +84,14 @@ class BackwardCalls:
         self, batches: Sequence[Any], scales: Sequence[float | Tensor], indexes: range
     ) -> list[Step]:
         self._core.note_backward()
-        has_gradients = self._has_gradients()
+        accumulates = has_gradients(self._model.parameters)
         requests = [self._request_for(scales[index]) for index in indexes]
         begin = partial(self._begin_backward, reduces=False)
         results = self._many.overlap(self._many.contexts(batches, indexes), requests, begin)
         steps = [self._core.finished(shares, None, schedule) for shares, schedule in results]
         if steps:
-            self._lost_gradients.note_backward(self._model.parameters, had_gradients=has_gradients)
+            self._lost_gradients.note_backward(self._model.parameters, had_gradients=accumulates)
         return steps
-
-    def _has_gradients(self) -> bool:
-        return any(parameter.grad is not None for parameter in self._model.parameters)
 
     @cached_property
     def _lost_gradients(self) -> LostGradients:

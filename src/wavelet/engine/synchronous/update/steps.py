@@ -10,7 +10,7 @@ from typing import Any
 from torch import Tensor
 
 from wavelet._utils.text.warnings import TrainingWarning, warn
-from wavelet.devices.gradients import take_gradients
+from wavelet.devices.gradients import has_gradients, take_gradients
 from wavelet.engine.common.runtime import Scheduling
 from wavelet.engine.common.step import Step
 from wavelet.engine.common.validation import check_all_optimized, needs_closure
@@ -115,7 +115,7 @@ class StepCalls:
         if not self._core.has_stepped:
             check_all_optimized(self._core.optimizer, self._model.module)
             self._core.note_step()
-        elif any(parameter.grad is not None for parameter in self._model.parameters):
+        elif has_gradients(self._model.parameters):
             warn(
                 "engine.step() found gradients in .grad and drops them. If a backward() and an optimizer.step() "
                 "are left in your loop, delete them; to add to .grad, call engine.backward().",
