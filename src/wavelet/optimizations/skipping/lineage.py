@@ -52,6 +52,8 @@ _PUT_ENTRIES = _PUT_ROWS | operators_named(
     *("masked_scatter", "masked_scatter_"),
 )
 """These put their last tensor into a part of their first, or of a copy of that."""
+_QUERY = 0
+"""The number of the query among the operands of ``scaled_dot_product_attention``."""
 
 
 class Descent(NamedTuple):
@@ -150,7 +152,8 @@ class Lineage:
         operands = self._operands_in(args[:1] if func in _LIKE_ANOTHER else args)
         if not operands or func in _WITHOUT_VALUES:
             return None
-        if func is F.scaled_dot_product_attention and operands[0][0] > 0:
+        first_number, first_tensor, first_descent = operands[0]
+        if func is F.scaled_dot_product_attention and first_number != _QUERY:
             return None  # no skipped key may reach a real query, and these queries are all real
         if func is Tensor.copy_ and (descent := self._after_copying(args)) is not None:
             return descent
@@ -163,18 +166,20 @@ class Lineage:
         if placed:
             return self._merged(func, placed)
         if is_custom_operator(func):
-            return _through_unseen_code(*operands[0][1:], output)
+            return _through_unseen_code(first_tensor, first_descent, output)
         layouts = [descent.layout for _, _, descent in operands]
-        return without_placement(max(layouts, key=_priority) if is_pointwise(func) else layouts[0])
+        return without_placement(max(layouts, key=_priority) if is_pointwise(func) else first_descent.layout)
 
     def follow_custom_function(self, operands: Sequence[tuple[Tensor, Descent]], result: Any) -> None:
         """Mark the results of an autograd function. They have a descent already if torch's operators have made them."""
+        first_tensor, first_descent = operands[0]
         for output in result if type(result) in (list, tuple) else (result,):
             if type(output) is not Tensor:
                 continue
             # Autograd returns a view in the place of an input that the function has returned.
             input_descent = next((descent for tensor, descent in operands if _is_same_view(tensor, output)), None)
-            layout, placement = self.descent(output) or input_descent or _through_unseen_code(*operands[0], output)
+            known = self.descent(output) or input_descent
+            layout, placement = known or _through_unseen_code(first_tensor, first_descent, output)
             # The function's backward may treat each sample in a way of its own.
             self.mark(output, Descent(layout.unshared or layout, placement))
 
@@ -187,7 +192,7 @@ class Lineage:
             self._pass_to_base(computed(args[0]), descent)
 
     def _operands_in(self, args: Any) -> list[tuple[int, Tensor, Descent]]:
-        """Return the tensors that have a descent, each with its number as an `Operand`."""
+        """Return ``(number, tensor, descent)`` for each tensor that has a descent. `Operand` defines the number."""
         operands = []
         number = 0
         for arg in args:

@@ -71,20 +71,20 @@ class FastNormalization(SelfContainedFunction):
         ctx: Any, run: KernelRun, origin: Normalized, values: Tensor | None, in_place: bool, *_: Tensor | None
     ) -> Tensor:
         norm, _residual, activation = origin
-        passed = passed_in_torch = None
+        # The kernel may overwrite ``values``, so an audit reads them first.
+        reference = None if run.audit is None or values is None else _reference_for(activation, values)
+
+        passed = None  # which elements a ReLU has let through
         if values is None:
             output = origin.compute(run.kernels)
         elif activation.is_silu:
-            before = None if run.audit is None else values.clone()
             output = run.kernels.normalization.silu(norm, values, in_place=in_place)
-            if run.audit is not None:
-                run.audit.replace("result of an activation", output, F.silu, before)
         else:
-            wanted = None if run.audit is None else values.clamp(*activation.bounds)
             output, passed = run.kernels.normalization.clamp(norm, values, activation.bounds, in_place=in_place)
-            if run.audit is not None and wanted is not None:
-                run.audit.compare("result of an activation", [output], lambda: [wanted])
-                passed_in_torch = _passed_in_torch(wanted, activation.bounds)
+
+        passed_in_torch = None
+        if run.audit is not None and reference is not None:
+            passed_in_torch = _audit_activation(run.audit, activation, reference, output)
         if in_place:
             ctx.mark_dirty(values)
         ctx.run = run
@@ -105,14 +105,11 @@ class FastNormalization(SelfContainedFunction):
         no_gradients = None, None, None, None
         needs = ctx.needs_input_grad[len(no_gradients) :]
         found = kernels.normalization.gradients(norm, gradient, passed, needs, has_silu=ctx.is_silu)
+
         if audit is not None:
             if ctx.is_silu:
                 gradient = torch.ops.aten.silu_backward(gradient, kernels.normalization.normalize(norm))
-            gradient = gradient if passed_in_torch is None else gradient.where(passed_in_torch, 0.0)
-            operands = gradient, norm.images, norm.weight, norm.bias, *norm.mean_and_variance()
-            audit.compare(
-                "gradient of a normalization", found, partial(_norm_gradients, norm.settings, needs), *operands
-            )
+            _audit_norm_gradients(audit, found, norm, gradient, passed_in_torch, needs)
         return *no_gradients, *found
 
 
@@ -130,21 +127,21 @@ class FastConvolution(SelfContainedFunction):
         origin: Normalized | None,
     ) -> Tensor:
         output = algorithm.convolve(images, weight, bias)
-        if run.audit is not None:
-            run.audit.replace("result of a convolution", output, algorithm.in_torch().convolve, images, weight, bias)
         ctx.run = run
         ctx.algorithm = algorithm
         ctx.set_materialize_grads(False)
         if origin is None:
             _save(ctx, images, weight, None)
-            return output
-        ctx.settings = origin.norm.settings
-        ctx.activation = origin.activation
-        _save(ctx, origin.norm.images, weight, origin.norm.statistics)
+        else:
+            ctx.settings = origin.norm.settings
+            ctx.activation = origin.activation
+            _save(ctx, origin.norm.images, weight, origin.norm.statistics)
+
         if run.audit is not None:
-            run.audit.compare(
-                "activation that a backward computes again", [origin.compute(run.kernels)], lambda: [images]
-            )
+            run.audit.replace("result of a convolution", output, algorithm.in_torch().convolve, images, weight, bias)
+            if origin is not None:
+                recomputed = origin.compute(run.kernels)
+                run.audit.compare("activation that a backward computes again", [recomputed], lambda: [images])
         return output
 
     @staticmethod
@@ -162,11 +159,12 @@ class FastConvolution(SelfContainedFunction):
             if ctx.settings.groups is None and not is_silu:
                 origin = Unnormalized(statistics.contiguous(), *bounds)
                 found = ctx.algorithm.gradients_behind(gradient, images, origin, weight, needs)
-            if found is None or audit is not None:
+            if found is None or audit is not None:  # the remaining algorithms and torch need the input itself
                 norm = Normalization(ctx.settings, images, None, None, statistics)
                 images = Normalized(norm, None, ctx.activation).compute(kernels)
         operands = gradient, images, weight, needs
         found = found or ctx.algorithm.gradients(*operands)
+
         if audit is not None:
             audit.compare("gradient of a convolution", found, ctx.algorithm.in_torch().gradients, *operands)
         return *found, gradient.sum((0, 2, 3)) if needs_bias else None, None, None, None
@@ -202,26 +200,37 @@ def normalize_in_torch(
     return F.batch_norm(images, mean, variance, weight, bias, training=not settings.is_fixed, eps=settings.epsilon)
 
 
-def _norm_gradients(
-    settings: NormSettings,
-    needs: Sequence[bool],
-    gradient: Tensor,
-    images: Tensor,
-    weight: Any,
-    bias: Any,
-    *running: Any,
-) -> Results:
-    """Return torch's gradients for the images, the weight, the bias and a residual."""
-    ones = images.new_ones(images.size(1))
-    leaves = [(ones if operand is None else operand).detach().requires_grad_() for operand in (images, weight, bias)]
-    with torch.enable_grad():
-        gradients = *torch.autograd.grad(normalize_in_torch(settings, *leaves, *running), leaves, gradient), gradient
-    return [result if is_needed else None for result, is_needed in zip(gradients, needs, strict=True)]
+def _reference_for(activation: Activation, values: Tensor) -> Tensor:
+    """Return a copy of SiLU's input, which an audit may need in float64, or torch's result of a ReLU."""
+    return values.clone() if activation.is_silu else values.clamp(*activation.bounds)
 
 
-def _passed_in_torch(clamped: Tensor, bounds: Bounds) -> Tensor:
-    lowest, highest = bounds
-    return clamped != lowest if math.isinf(highest) else (clamped != lowest) & (clamped != highest)
+def _audit_activation(audit: OwnResults, activation: Activation, reference: Tensor, output: Tensor) -> Tensor | None:
+    """Compare an activation with torch's. For a ReLU, return which elements torch has let through."""
+    if activation.is_silu:
+        audit.replace("result of an activation", output, F.silu, reference)
+        return None
+    audit.compare("result of an activation", [output], lambda: [reference])
+    lowest, highest = activation.bounds
+    return reference != lowest if math.isinf(highest) else (reference != lowest) & (reference != highest)
+
+
+def _audit_norm_gradients(
+    audit: OwnResults, found: Results, norm: Normalization, gradient: Tensor, passed: Any, needs: Sequence[bool]
+) -> None:
+    """Compare the gradients for the images, the weight, the bias and a residual with torch's."""
+
+    def in_torch(gradient: Tensor, images: Tensor, weight: Any, bias: Any, *running: Any) -> Results:
+        ones = images.new_ones(images.size(1))
+        leaves = [(ones if leaf is None else leaf).detach().requires_grad_() for leaf in (images, weight, bias)]
+        with torch.enable_grad():
+            normalized = normalize_in_torch(norm.settings, *leaves, *running)
+            gradients = *torch.autograd.grad(normalized, leaves, gradient), gradient
+        return [result if is_needed else None for result, is_needed in zip(gradients, needs, strict=True)]
+
+    gradient = gradient if passed is None else gradient.where(passed, 0.0)
+    operands = gradient, norm.images, norm.weight, norm.bias, *norm.mean_and_variance()
+    audit.compare("gradient of a normalization", found, in_torch, *operands)
 
 
 def _pool_and_back(images: Tensor, window: SquareWindow) -> Results:
