@@ -71,10 +71,6 @@ class LocalUpdates(AmongRanks):
     A rank that reaches a flush keeps joining the averages of ranks that still have data, and contributes what it has
     learned since its last one. Once no rank has data left, a final average makes all weights equal, and a new period
     begins.
-
-    Args:
-        channel: The connection to the other ranks.
-        strategy: The user's strategy.
     """
 
     alike = False
@@ -94,7 +90,6 @@ class LocalUpdates(AmongRanks):
         self._layouts: dict[tuple[bool, ...], BucketLayout] = {}
 
     def attach(self, setting: Setting) -> None:
-        """Connect to the engine's runtime, which ``setting`` holds, and create the trajectories."""
         super().attach(setting)
         if self._warm_up is not None:
             self._warm_up.attach(setting)
@@ -298,10 +293,10 @@ class LocalUpdates(AmongRanks):
         if self._warm_up is not None:
             self._warm_up.load_state_dict(state["warm_up"])
 
-    # These methods decide which weights are averaged, and when. Subclasses override them.
+    # These hooks decide which weights are averaged, and when. `Streaming` and `AsyncMessages` override them.
 
     def _plan_update(self, wave: int, trajectory: Trajectory) -> Count | None:
-        """Count an update before its last forward, in the caller's thread, and decide if it ends the period."""
+        """Count an update, and decide if it ends the period. `begins` calls this in the caller's thread."""
         trajectory.updates += 1
         if self._strategy.due(trajectory):
             self._pending[wave].ended_period = trajectory.period
@@ -312,18 +307,17 @@ class LocalUpdates(AmongRanks):
         return None
 
     def _after_backward(self, wave: int) -> None:
-        """React to the end of the last backward before an update."""
-        return
+        """Do nothing. `backward` calls this when the last backward before an update has ended."""
 
     def _before_update(self, wave: int, trajectory: Trajectory) -> None:
-        """Create the strategy's state before the first update, while all ranks still have equal weights."""
+        """Create the strategy's state while all ranks still have equal weights. `finish` calls this before a step."""
         place, pattern = wave % len(self._trajectories), self._pending[wave].pattern
         if self._keeps and self._has_state[place] != pattern:
             self._select_weights(trajectory, self._weights.of(self._wave_holding(place, self._runtime.newest_wave())))
             self._has_state[place] = pattern
 
     def _after_update(self, wave: int, trajectory: Trajectory) -> None:
-        """Average the weights if the update has ended a period."""
+        """Average the weights if the update has ended a period. `updated` calls this after the optimizer's step."""
         trajectory.fresh = 1  # the next average takes this update's changes
         pending = self._pending[wave]
         period = pending.ended_period
@@ -335,7 +329,7 @@ class LocalUpdates(AmongRanks):
             self._finish_averaging(wave, trajectory, flight)
 
     def _start_without_update(self, wave: int, trajectory: Trajectory, pattern: tuple[bool, ...]) -> Averaging:
-        """Start and count a trajectory's next average, on a rank that has no update for it."""
+        """Start and count a trajectory's next average. `settle` calls this while other ranks still have data."""
         trajectory.period += 1
         return self._start_period_average(wave, trajectory, trajectory.period - 1, pattern, live=False)
 
@@ -343,17 +337,17 @@ class LocalUpdates(AmongRanks):
         self, wave: int, trajectory: Trajectory, period: int, pattern: tuple[bool, ...], *, live: bool
     ) -> Averaging:
         """Start the average of all trained weights that ends a period, with the strategy's numbers in its header."""
-        told = self._strategy.tell(trajectory, period) if trajectory is self._trajectories[0] else ()
-        more = told if live else [0.0] * len(told)
-        return self._start_averaging(wave, trajectory, period, self._layout(pattern), live=live, more=more)
+        numbers = self._strategy.tell(trajectory, period) if trajectory is self._trajectories[0] else ()
+        extras = numbers if live else [0.0] * len(numbers)
+        return self._start_averaging(wave, trajectory, period, self._layout(pattern), live=live, extras=extras)
 
-    def _learn(self, flight: Averaging, told: Tensor) -> None:
-        """Pass the strategy the numbers that the headers carried, summed over the ranks."""
-        if len(told):
-            self._strategy.learn(self._trajectories[0], told.tolist())
+    def _learn(self, flight: Averaging, extras: Tensor) -> None:
+        """Pass the strategy the header's extra numbers, summed over the ranks, after an average has been merged."""
+        if len(extras):
+            self._strategy.learn(self._trajectories[0], extras.tolist())
 
     def _averaging_bytes(self, whole: int) -> int:
-        """Return the peak bytes of averages and their state, where ``whole`` is the size of the weights."""
+        """Return the peak bytes of averages and their state for `resting_bytes`. ``whole`` is the weights' size."""
         # Compressed changes arrive from every rank. Each is counted at half the size of the weights, as in bf16.
         compressed = whole * self.num_ranks // 2 if self._compression_state else 0
         groups = (self._strategy.peers(self._trajectories[0], period) or () for period in range(self.num_ranks))
@@ -379,7 +373,7 @@ class LocalUpdates(AmongRanks):
         layout: BucketLayout,
         *,
         live: bool,
-        more: Sequence[float],
+        extras: Sequence[float],
         buffers: bool = True,
     ) -> Averaging:
         """Send the next average's header, as `Weights.begin` does. ``buffers`` includes the buffers if they are due."""
@@ -390,10 +384,10 @@ class LocalUpdates(AmongRanks):
         share = self._share(trajectory, live=live)
         peers = checked_peers(self._strategy, trajectory, period)
         flight = self._weights.begin(
-            wave, number, layout, live=live, share=share, peers=peers, more=more, others=with_buffers
+            wave, number, layout, live=live, share=share, peers=peers, extras=extras, with_buffers=with_buffers
         )
         flight.period = period
-        flight.own = self._mixed_state(wave, trajectory, layout)
+        flight.state = self._mixed_state(wave, trajectory, layout)
         if self._compression_state:
             trajectory.begin_to_keep(self._compression_state, self._weights.of(wave), list(layout.places))
             flight.since = trajectory.kept[_LAST_SYNCED], trajectory.kept[_RESIDUAL]
@@ -417,7 +411,7 @@ class LocalUpdates(AmongRanks):
 
     def _await_header(self, flight: Averaging, pattern: tuple[bool, ...]) -> None:
         """Check the header before sending more, because gloo aborts if collectives differ in size."""
-        self._weights.know(flight)
+        self._weights.await_header(flight)
         self._compared_pattern = pattern
 
     def _finish_averaging(self, wave: int, trajectory: Trajectory, flight: Averaging) -> None:
@@ -430,9 +424,9 @@ class LocalUpdates(AmongRanks):
         self._merge(wave, trajectory, means, closes=False)
         if not self._strategy.unites:  # the ranks still differ, so this one counts in the next average too
             trajectory.fresh = 1
-        if flight.others is not None:
-            self._buffers.arrived(wave, flight.others)
-        self._learn(flight, self._weights.know(flight))
+        if flight.buffers is not None:
+            self._buffers.arrived(wave, flight.buffers)
+        self._learn(flight, self._weights.await_header(flight))
 
     @torch.no_grad()
     def _merge(self, wave: int, trajectory: Trajectory, means: Gradients | None, *, closes: bool) -> None:
@@ -460,7 +454,7 @@ class LocalUpdates(AmongRanks):
 
     def _send_rest(self, wave: int, flight: Averaging) -> None:
         """Send the buckets that have not been sent yet."""
-        if not flight.complete:
+        if not flight.is_sent:
             has_buffers = flight.size > 1 + len(flight.parcel.layout.buckets)  # beyond the header and the weights
             self._weights.complete(flight, wave, self._buffers.packed(flight.share) if has_buffers else None)
 
@@ -487,7 +481,7 @@ class LocalUpdates(AmongRanks):
         means = None
         if flight is not None:
             if self._strategy.mixes_at_flush:
-                flight.own = self._mixed_state(wave, trajectory, layout)
+                flight.state = self._mixed_state(wave, trajectory, layout)
             self._send_rest(wave, flight)
             means = self._weights.means(flight)
         self._merge(wave, trajectory, means, closes=True)
@@ -501,16 +495,16 @@ class LocalUpdates(AmongRanks):
         if flight is not None:
             self._send_rest(0, flight)
             self._weights.means(flight)
-            assert flight.others is not None
-            self._buffers.arrived(0, flight.others)
+            assert flight.buffers is not None
+            self._buffers.arrived(0, flight.buffers)
             self._buffers.apply_now()
 
     def _start_at_flush(
         self, wave: int, layout: BucketLayout, share: float, *, buffers: bool = False
     ) -> Averaging | None:
         """Exchange the header of a final average. Return None if no rank has a share in it."""
-        flight = self._weights.begin(wave, self._last_number, layout, live=False, share=share, others=buffers)
-        self._weights.know(flight)
+        flight = self._weights.begin(wave, self._last_number, layout, live=False, share=share, with_buffers=buffers)
+        self._weights.await_header(flight)
         if self._weights.shares(flight) > 0:
             return flight
         self._weights.skip(flight)

@@ -3,6 +3,14 @@
 The schedule here is a `PartialSyncSchedule`, which lists the layers that each update of a period sends. A ``flight`` is
 an average in progress, and a ``pattern`` says for each parameter whether it has ever been trained. ``live`` is False on
 a rank that has run out of data, and only joins the averages of the other ranks.
+
+`LocalUpdates` calls the hooks of one update in this order, and the first two run in the caller's thread:
+
+1. `_plan_update` starts the average of this update's layers, by sending its header.
+2. `before_forward` sends those layers, which then travel during the forward and the backward.
+3. `_after_backward` sends the buffers, if they are due.
+4. `_before_update` waits for the means and merges them, through `_finish_averaging` and `_learn`.
+5. `_after_update` follows the optimizer's step.
 """
 
 from __future__ import annotations
@@ -29,7 +37,6 @@ class Streaming(LocalUpdates):
     """Averages the layers that the schedule assigns to each update, and merges the means before that update.
 
     Args:
-        channel: The connection to the other ranks.
         strategy: The user's strategy, whose period must be an integer.
         measures: Whether to plan the schedule from measured times.
         fills: Whether to use idle link time to send layers more than once per period. None does so except on a CPU.
@@ -44,7 +51,6 @@ class Streaming(LocalUpdates):
         self._seconds_per_byte: deque[float] = deque(maxlen=64)
 
     def attach(self, setting: Setting) -> None:
-        """Connect to the engine's runtime, which ``setting`` holds, and divide the weights into pieces."""
         super().attach(setting)
         self._link = self._channel.ranks.link() if self._measures else (0.0, 0.0)
         self._times = {0: Times.by_size(self._runtime.weights[0], self._period_length)}  # Keyed by their first period.
@@ -106,31 +112,37 @@ class Streaming(LocalUpdates):
         flight, self._flights[wave] = self._flights[wave], None
         assert flight is not None
         if flight.must_be_known:  # At a flush, the runtime has not checked the header.
-            self._weights.know(flight)
+            self._weights.await_header(flight)
         self._finish_averaging(wave, trajectory, flight)
 
     def _after_update(self, wave: int, trajectory: Trajectory) -> None:
+        # ``fresh`` counts the averages that this rank still has changes for. Sending all layers takes a whole period.
         trajectory.fresh = self._period_length
 
     def _start_without_update(self, wave: int, trajectory: Trajectory, pattern: tuple[bool, ...]) -> Averaging:
+        """Replace `_plan_update` on a rank that is out of data. `settle` calls this while other ranks still train."""
         return self._next_flight(wave, trajectory, pattern, live=False)
 
     def _next_flight(self, wave: int, trajectory: Trajectory, pattern: tuple[bool, ...], *, live: bool) -> Averaging:
+        """Count an update, and start the average of the layers that the schedule assigns to it."""
         period, phase = trajectory.period, trajectory.updates
         ends = phase == self._period_length - 1
-        trajectory.period, trajectory.updates = period + ends, 0 if ends else phase + 1
-        layout, is_first = self.schedule(period, pattern).layouts[phase], trajectory is self._trajectories[0]
-        more = self._times_to_share() if is_first and phase == 0 and self._measures else ()
-        return self._start_averaging(wave, trajectory, period, layout, live=live, more=more, buffers=ends)
+        trajectory.period += ends
+        trajectory.updates = 0 if ends else phase + 1
+        layout = self.schedule(period, pattern).layouts[phase]
+        is_first = trajectory is self._trajectories[0]
+        extras = self._times_to_share() if is_first and phase == 0 and self._measures else ()
+        return self._start_averaging(wave, trajectory, period, layout, live=live, extras=extras, buffers=ends)
 
     def _averaging_bytes(self, whole: int) -> int:
-        # A schedule may send everything at once, and each wave may have an average in flight.
+        """For `resting_bytes`: a schedule may send everything at once, and each wave may have an average in flight."""
         return super()._averaging_bytes(whole) + whole * (len(self._runtime.weights) - 1)
 
     def _layout(self, pattern: tuple[bool, ...]) -> BucketLayout:
+        """Return the layout of all layers, for the final average of `settle` and for `resting_bytes`."""
         return self.schedule(self._trajectories[0].period, pattern).whole
 
-    # Measured times.
+    # Rank 0 measures its times, and sends them in the header of a period's first average, so that all plan alike.
 
     def _finish_averaging(self, wave: int, trajectory: Trajectory, flight: Averaging) -> None:
         super()._finish_averaging(wave, trajectory, flight)
@@ -152,9 +164,11 @@ class Streaming(LocalUpdates):
             return nothing
         return [1.0, *astuple(times)]
 
-    def _learn(self, flight: Averaging, told: Tensor) -> None:
-        if len(told) and told[0]:
+    def _learn(self, flight: Averaging, extras: Tensor) -> None:
+        """Adopt the times that `_times_to_share` has put into a header's ``extras``, once its average is merged."""
+        has_new_times = len(extras) and extras[0]
+        if has_new_times:
             # Other waves may still be in this period, so the new times apply from the next one.
-            self._times[flight.period + 1] = Times(*told[1:].tolist())
+            self._times[flight.period + 1] = Times(*extras[1:].tolist())
             for since in sorted(self._times)[:-2]:
                 del self._times[since]

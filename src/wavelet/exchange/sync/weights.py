@@ -1,4 +1,9 @@
-"""Averages weights over the ranks, by sending a header with each rank's coefficient and then buckets of weights."""
+"""Averages weights over the ranks, by sending a header with each rank's coefficient and then buckets of weights.
+
+An average is `begin`, `send` or `complete`, and then `means`. Its collectives are the header, one for each bucket, and
+perhaps one for the model's buffers. Summed over the ranks, the header is
+``[ranks with an update, checksum, squared checksum, each rank's share..., extras...]``.
+"""
 
 from __future__ import annotations
 
@@ -29,14 +34,14 @@ class Averaging(Flight):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self.period = 0  # The period whose weights are averaged.
-        self.own: Gradients | None = None  # State that is sent instead of the weights.
+        self.state: Gradients | None = None  # The strategy's state, if that is sent instead of the weights.
         self.share = 0.0  # This rank's coefficient in the mean.
         self.peers: Sequence[int] | None = None  # The ranks to average over, or None for all.
-        self.lane = 0  # the wave on whose stream it is launched
-        self.others: Tensor | None = None  # Values that are averaged besides the weights.
+        self.lane = 0  # The wave on whose stream it is launched.
+        self.buffers: Tensor | None = None  # The model's buffers as one vector, if they are averaged too.
         self.since: tuple[Gradients, Gradients] | None = None  # The last synchronized weights, and the residuals.
-        self.gone: set[int] = set()  # buckets that have been sent
-        self.complete = False
+        self.sent_buckets: set[int] = set()
+        self.is_sent = False  # Whether all its collectives have been handed to the channel.
 
     def empty(self) -> None:
         super().empty()
@@ -47,7 +52,6 @@ class Weights:
     """Sends this rank's weights, multiplied by its share, and returns their means over the ranks.
 
     Args:
-        channel: The connection to the other ranks.
         codec: The codec for the change since the last synchronization, or None to send the weights themselves.
     """
 
@@ -80,8 +84,8 @@ class Weights:
         live: bool,
         share: float,
         peers: Sequence[int] | None = None,
-        more: Sequence[float] = (),
-        others: bool = False,
+        extras: Sequence[float] = (),
+        with_buffers: bool = False,
     ) -> Averaging:
         """Start the next average, and send its header.
 
@@ -92,27 +96,27 @@ class Weights:
             live: Whether this rank joins with an update, rather than from a flush.
             share: This rank's coefficient in the mean, or 0 if it has nothing new.
             peers: The ranks to average over, including this one, in ascending order; None for all.
-            more: Extra header entries to sum over the ranks. All ranks must pass equally many.
-            others: Whether other values, such as buffers, are averaged too. All ranks must agree on this.
+            extras: Further header entries to sum over the ranks. All ranks must pass equally many.
+            with_buffers: Whether the model's buffers are averaged too. All ranks must agree on this.
         """
-        flight = self._channel.open(Averaging, number, len(layout.buckets) + others, self._check)
+        flight = self._channel.open(Averaging, number, len(layout.buckets) + with_buffers, self._check)
         flight.parcel = Parcel(layout, self.of(wave), share, lambda number, bucket: None)
         flight.share, flight.peers = share, peers
         # At a flush everything is launched on the first wave's stream, which has waited for all others.
         flight.lane = wave if live else 0
         checksum = zlib.crc32(repr(sorted(layout.places)).encode()) % _MODULUS
         shares = [share if rank == self._channel.ranks.rank else 0.0 for rank in range(self._num_ranks)]
-        header = torch.tensor([live, checksum, checksum * checksum, *shares, *more], dtype=torch.float64, device="cpu")
-        self._channel.put(flight, flight.lane, 0, header)
+        header = [live, checksum, checksum * checksum, *shares, *extras]
+        self._channel.put(flight, flight.lane, 0, torch.tensor(header, dtype=torch.float64, device="cpu"))
         return flight
 
     def send(self, flight: Averaging, wave: int) -> None:
         """Send the unsent buckets with the current weights of ``wave``, or with zeros if this rank has no share."""
-        own: Sequence[Any] = self.of(wave) if flight.own is None else flight.own
+        tensors: Sequence[Any] = self.of(wave) if flight.state is None else flight.state
         for number, bucket in enumerate(flight.parcel.layout.buckets):
-            if number not in flight.gone:
-                flight.gone.add(number)
-                weights = [own[slot.index].detach() if flight.share else None for slot in bucket.slots]
+            if number not in flight.sent_buckets:
+                flight.sent_buckets.add(number)
+                weights = [tensors[slot.index].detach() if flight.share else None for slot in bucket.slots]
                 packed = flight.parcel.pack if flight.since is None else partial(self._changes, flight)
                 peers = range(self._num_ranks) if flight.peers is None and flight.since else flight.peers
                 self._channel.put(flight, flight.lane, number + 1, packed(number, weights), peers)
@@ -138,16 +142,16 @@ class Weights:
         flat.copy_(decoded)  # use the same lossy values as the other ranks
         return sent
 
-    def complete(self, flight: Averaging, wave: int, others: Tensor | None) -> None:
-        """Send the unsent buckets, and then ``others``: float64 values that are already multiplied by the share."""
+    def complete(self, flight: Averaging, wave: int, buffers: Tensor | None) -> None:
+        """Send the unsent buckets, and then ``buffers``: float64 values that are already multiplied by the share."""
         self.send(flight, wave)
-        flight.others = others
-        if others is not None:
-            self._channel.put(flight, flight.lane, len(flight.parcel.layout.buckets) + 1, others)
-        flight.complete = True
+        flight.buffers = buffers
+        if buffers is not None:
+            self._channel.put(flight, flight.lane, len(flight.parcel.layout.buckets) + 1, buffers)
+        flight.is_sent = True
 
-    def know(self, flight: Averaging) -> Tensor:
-        """Wait for the header, and return the sums of the extra numbers that it carried.
+    def await_header(self, flight: Averaging) -> Tensor:
+        """Wait for the header, and return the sums of the ``extras`` that it carried.
 
         Raises:
             ExchangeError: A rank is missing, or the ranks differ in what they exchange.
@@ -175,7 +179,7 @@ class Weights:
         Raises:
             ExchangeError: A rank is missing, or the ranks differ in what they exchange.
         """
-        assert flight.complete
+        assert flight.is_sent
         self._channel.wait(flight, lambda: flight.done)
         parcel, shares = flight.parcel, self._shares_of_ranks(flight)
         total = float(shares.sum() if flight.peers is None else shares[flight.peers].sum())
@@ -184,18 +188,18 @@ class Weights:
             if parts := flight.parts.get(number):
                 if flight.since is not None:
                     parts = self._unpacked(parts, flat, bucket.num_elements)
-                summed, *others = parts  # summing in rank order gives bitwise equal results on all ranks
-                for other in others:
-                    summed += other
+                summed, *later_parts = parts  # summing in rank order gives bitwise equal results on all ranks
+                for part in later_parts:
+                    summed += part
                 flat[: len(summed)] = summed
             flat[: bucket.num_elements].div_(total)
-        if flight.others is not None:  # these are summed over all ranks, not only over the peers
-            flight.others /= self.shares(flight)
+        if flight.buffers is not None:  # these are summed over all ranks, not only over the peers
+            flight.buffers /= self.shares(flight)
         means = parcel.gradients()
         if flight.since is not None:
             changed = [(mean, synced) for mean, synced in zip(means, flight.since[0], strict=True) if mean is not None]
             if changed:
-                foreach.add_([mean for mean, _ in changed], [alike for _, alike in changed])  # type: ignore[misc]
+                foreach.add_([mean for mean, _ in changed], [synced for _, synced in changed])  # type: ignore[misc]
         flight.empty()
         return means
 
