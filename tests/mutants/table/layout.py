@@ -6,7 +6,7 @@ KERNEL = "optimizations/kernels/channels_last.py"
 NODES = "optimizations/kernels/layout/nodes.py"
 TENSORS = "optimizations/kernels/layout/tensors.py"
 REGISTRY = "optimizations/kernels/registry.py"
-MODE = "optimizations/skipping/mode.py"
+BOUNDARIES = "optimizations/skipping/boundaries.py"
 TESTS = "tests/optimizations/kernels/layout/test_other_code.py"
 USE = f"{TESTS}::test_a_use_gets_the_plain_loops_tensor"
 OFF = f"{TESTS}::test_where_a_copy_cannot_help_the_layout_is_off"
@@ -51,7 +51,7 @@ MUTANTS = [
     ),
     Mutant(
         "layout-custom-function",
-        MODE,
+        BOUNDARIES,
         "self._channels_last.restore((args, kwargs))",
         "pass",
         f"{USE}[a custom function]",
@@ -74,7 +74,7 @@ MUTANTS = [
     Mutant("layout-gradients", KERNEL, "self._nodes.enclose(graph())", "pass", f"{USE}[a custom function]"),
     Mutant(
         "layout-recomputed-gradients",
-        MODE,
+        BOUNDARIES,
         "if torch.is_grad_enabled():  # a recomputation",
         "if False:  # a recomputation",
         f"{BACKWARD}[that in a reentrant checkpoint]",

@@ -3,6 +3,7 @@
 from ..mutant import Mutant
 
 MODE = "optimizations/skipping/mode.py"
+BOUNDARIES = "optimizations/skipping/boundaries.py"
 DEFERRED = "optimizations/skipping/deferred.py"
 POSTPONED = "optimizations/skipping/postponed.py"
 ROWS = "optimizations/skipping/rows.py"
@@ -99,14 +100,14 @@ MUTANTS = [
     ),
     Mutant(
         "mode-kept-by-hook",
-        MODE,
+        BOUNDARIES,
         "garbage collector\n            self._scope.flush()",
         "garbage collector\n            pass",
         f"{SKIPPING_TESTS}::test_outputs_and_what_hooks_keep_have_the_plain_values",
     ),
     Mutant(
         "mode-compiled-function",
-        MODE,
+        BOUNDARIES,
         "noticing_compiled_calls(self.ledger.note_compiled_call)",
         "noticing_compiled_calls(lambda: None)",
         f"{OUTSIDE_CODE_TESTS}::test_a_model_without_tokens_repeats_one_batch_and_then_keeps_torchs_dropout",
