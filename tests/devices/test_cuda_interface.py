@@ -206,7 +206,7 @@ def test_batches_are_held_until_the_device_is_done_with_them(machine, finished):
 
     def each(number, engine, step):
         step.wait()
-        held.append(max(len(kept) for kept in engine.runtime._device._kept))
+        held.append(max(len(kept) for kept in engine.runtime._device._held_batches))
 
     assert train(machine, mlp(depth=1), each=each, streams="separate") == []
     assert max(held) == (0 if finished else 2)

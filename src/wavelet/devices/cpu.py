@@ -1,7 +1,7 @@
 """Implements `Device` for the CPU, where the intra-op threads are divided among the waves.
 
 The caller's thread runs all forwards, and a wave's thread runs the backwards that overlap them. ``wave`` is a wave's
-index. The empty methods order work between streams on a GPU, which synchronous CPU kernels do not need.
+index.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ import os
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import torch
@@ -103,9 +103,6 @@ class Cpu(Device):
         if not pool_in_use():
             _keep_freed_memory()
 
-    def synchronize(self) -> None:
-        pass
-
     def enter(self) -> None:
         self._flush = flushes_denormals()
         self._caller = threading.get_ident()
@@ -136,9 +133,6 @@ class Cpu(Device):
         if self._cores:
             pin(self._cores[wave])
 
-    def running(self, wave: int) -> AbstractContextManager[None]:
-        return nullcontext()
-
     @contextmanager
     def forward(self, wave: int, *, after_turns: bool) -> Iterator[None]:
         self._take_share()  # another engine may have run in between
@@ -167,33 +161,6 @@ class Cpu(Device):
                 torch.set_num_threads(self._all_threads)
             yield
 
-    def share(self, tensors: Iterable[Tensor]) -> None:
-        pass
-
-    def lend(self, tensors: Sequence[Tensor], wave: int) -> None:
-        pass
-
-    def after_turns(self, wave: int) -> None:
-        pass
-
-    def begin_turn(self, wave: int) -> None:
-        pass
-
-    def end_turn(self, wave: int) -> None:
-        pass
-
-    def retire(self, tensors: list[Tensor], *, turns: int = 1) -> None:
-        pass
-
-    def keep(self, wave: int, batch: object) -> None:
-        pass
-
-    def order(self, wave: int) -> object:
-        return None
-
-    def follow(self, order: object, wave: int) -> None:
-        pass
-
     def to_host(self, scalar: Tensor, wave: int) -> HostValue:
         return _Ready(scalar) if scalar.is_cpu else _Unread(scalar)
 
@@ -204,17 +171,8 @@ class Cpu(Device):
         """Return the timestamps from `moment` unchanged, since on a CPU ``moments`` are already in seconds."""
         return moments
 
-    def library_bytes(self) -> int:
-        return 0
-
     def give_back(self) -> None:
         give_back()
-
-    def random_state(self) -> Tensor | None:
-        return None
-
-    def set_random_state(self, state: Tensor | None) -> None:
-        pass
 
 
 class Inline(Cpu):

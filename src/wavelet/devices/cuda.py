@@ -3,6 +3,13 @@
 On one stream memory is reused in the order of the launches, whoever frees it, the caller too. The native allocator
 never gives a block that was freed on one stream to another; ``backend:cudaMallocAsync`` does, once an event orders the
 free before the allocation.
+
+With separate streams, a tensor may be freed while another stream has yet to read it. Four methods prevent its reuse:
+
+- `share`: the current stream reads what a wave has made, such as outputs. The allocator is told by ``record_stream``.
+- `lend`: a wave's stream reads what the caller has made, such as copies of a batch. The allocator is told likewise.
+- `retire`: a turn reads another wave's gradients. They are held for a number of turns.
+- `keep`: a wave reads its batch. That is held until an event shows that the GPU is done with it.
 """
 
 from __future__ import annotations
@@ -23,6 +30,9 @@ from wavelet._utils._torch.tensors import without_dispatch_modes
 from wavelet.devices.cpu import flushes_denormals
 from wavelet.devices.device import Device, HostValue
 from wavelet.devices.streams import Streams
+
+_MAX_BATCHES_AHEAD = 2
+"""How many batches of a wave the host may launch before it waits for the GPU. This bounds the batches held."""
 
 
 def _workspace_bytes(capability: tuple[int, int]) -> int:
@@ -70,8 +80,6 @@ class Cuda(Device):
     the order of the batches, and ``after_turns`` makes a wave's stream wait for the latest turn.
 
     Args:
-        device: The GPU.
-        num_waves: The number of waves.
         streams: ``"separate"`` gives each wave a CUDA stream. ``"shared"`` and ``"auto"`` use the caller's stream.
         bounded: Whether there is a memory budget.
 
@@ -90,14 +98,14 @@ class Cuda(Device):
         current = torch.cuda.current_stream(device)
         self._streams = [torch.cuda.Stream(device) if self._separate else current for _ in range(num_waves)]
         self._last_turn: torch.cuda.Event | None = None
-        self._retired: list[tuple[int, list[Tensor]]] = []
-        self._kept: list[deque[tuple[torch.cuda.Event, object]]] = [deque() for _ in range(num_waves)]
-        self._flush = False
+        self._retired: list[tuple[int, list[Tensor]]] = []  # each with the number of turns for which it is still held
+        self._held_batches: list[deque[tuple[torch.cuda.Event, object]]] = [deque() for _ in range(num_waves)]
+        self._flushes_denormals = False
         if self._separate:
             _allow_recording_own_stream()
 
     def enter(self) -> None:
-        self._flush = flushes_denormals()
+        self._flushes_denormals = flushes_denormals()
         if not self._separate:
             current = torch.cuda.current_stream(self.device)
             current.wait_stream(self._streams[0])
@@ -110,12 +118,12 @@ class Cuda(Device):
     def leave(self) -> None:
         self.synchronize()
         self._retired.clear()
-        for kept in self._kept:
-            kept.clear()
+        for held in self._held_batches:
+            held.clear()
 
     def enter_wave(self, wave: int) -> None:
         torch.cuda.set_device(self.device)
-        torch.set_flush_denormal(self._flush)
+        torch.set_flush_denormal(self._flushes_denormals)
 
     @contextmanager
     def running(self, wave: int) -> Iterator[None]:
@@ -167,17 +175,18 @@ class Cuda(Device):
         self._last_turn = self._event(wave)
 
     def retire(self, tensors: list[Tensor], *, turns: int = 1) -> None:
-        """Keep tensors that this turn reads alive for ``turns`` more turns, so that no other stream reuses them."""
         if self._separate:
             self._retired.append((turns, tensors))
 
     def keep(self, wave: int, batch: object) -> None:
-        """Hold ``batch`` until the GPU has run everything that ``wave`` has launched so far."""
-        kept = self._kept[wave]
-        kept.append((self._event(wave), batch if self._separate else None))  # one stream reuses memory in order
-        while kept and (len(kept) > 2 or kept[0][0].query()):
-            kept[0][0].synchronize()  # the host runs at most two batches per wave ahead of the device
-            kept.popleft()
+        held = self._held_batches[wave]
+        held.append((self._event(wave), batch if self._separate else None))  # one stream reuses memory in order
+        while held:
+            oldest_done, _ = held[0]
+            if len(held) <= _MAX_BATCHES_AHEAD and not oldest_done.query():
+                break
+            oldest_done.synchronize()
+            held.popleft()
 
     def order(self, wave: int) -> object:
         return self._event(wave) if self._separate else None

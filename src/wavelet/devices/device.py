@@ -1,5 +1,6 @@
 """Defines `Device`, the interface through which the engine uses the CPU or a GPU, and snapshots of random state."""
 
+# ruff: noqa: B027  (the empty methods are defaults)
 from __future__ import annotations
 
 import ctypes
@@ -33,6 +34,8 @@ class Device(ABC):
 
     A *turn* is a wave's exchange and update; turns run one at a time, in batch order. What one wave launches in a
     turn is ordered after the turn before it, and a forward after the forward before it; all else is free to overlap.
+
+    The defaults suit a device whose kernels are synchronous, where nothing needs to be ordered or kept alive.
     """
 
     def __init__(self, device: torch.device, num_waves: int) -> None:
@@ -40,7 +43,6 @@ class Device(ABC):
         self.num_waves = num_waves
         self.forwards_wait = False  # whether a forward waits until no wave is in its backward
 
-    @abstractmethod
     def synchronize(self) -> None:
         """Return when everything that the waves have launched is done."""
 
@@ -56,9 +58,9 @@ class Device(ABC):
     def enter_wave(self, wave: int) -> None:
         """Prepare the thread of ``wave``; called once in that thread."""
 
-    @abstractmethod
     def running(self, wave: int) -> AbstractContextManager[Any]:
         """Return a context in which the current thread launches kernels on behalf of ``wave``."""
+        return nullcontext()
 
     @abstractmethod
     def forward(self, wave: int, *, after_turns: bool) -> AbstractContextManager[Any]:
@@ -71,45 +73,37 @@ class Device(ABC):
         """Return a context that gives the caller all waves' intra-op threads, for use while no other wave computes."""
         return nullcontext()
 
-    @abstractmethod
     def share(self, tensors: Iterable[Tensor]) -> None:
         """Let this thread safely read ``tensors`` that a wave has made, whichever thread frees them.
 
         The iterable is consumed only if the waves have separate streams.
         """
 
-    @abstractmethod
     def lend(self, tensors: Sequence[Tensor], wave: int) -> None:
         """Let ``wave`` safely read tensors that the caller's thread has made, and may free at any time."""
 
-    @abstractmethod
     def after_turns(self, wave: int) -> None:
         """Order what ``wave`` launches next after all turns so far."""
 
-    @abstractmethod
     def begin_turn(self, wave: int) -> None:
         """Order what ``wave`` launches next after the turn before this one."""
 
-    @abstractmethod
     def end_turn(self, wave: int) -> None:
         """Record that ``wave`` has launched all the work of its turn."""
 
-    @abstractmethod
     def retire(self, tensors: list[Tensor], *, turns: int = 1) -> None:
         """Keep the tensors that this turn reads alive for ``turns`` more turns.
 
         By then the wave that made the tensors is ordered after this turn, so their memory can be reused.
         """
 
-    @abstractmethod
     def keep(self, wave: int, batch: object) -> None:
         """Hold ``batch`` until all that ``wave`` has launched so far is done."""
 
-    @abstractmethod
     def order(self, wave: int) -> object:
         """Return a marker of the work that ``wave`` has launched so far, for `follow`. It is None on one stream."""
+        return None
 
-    @abstractmethod
     def follow(self, order: object, wave: int) -> None:
         """Make the next launches of ``wave`` wait for a marker from `order`."""
 
@@ -125,19 +119,18 @@ class Device(ABC):
     def seconds(self, moments: list[Any]) -> list[float]:
         """Convert timestamps from `moment` to seconds since a common origin. This waits for the device."""
 
-    @abstractmethod
     def library_bytes(self) -> int:
         """Return the bytes that libraries such as cuBLAS keep for each launching thread, from its first batch on."""
+        return 0
 
     @abstractmethod
     def give_back(self) -> None:
         """Release the allocator's unused memory to the system."""
 
-    @abstractmethod
     def random_state(self) -> Tensor | None:
         """The state of the device's own default generator; None where the CPU's is the only one."""
+        return None
 
-    @abstractmethod
     def set_random_state(self, state: Tensor | None) -> None:
         """Restore a state that `random_state` has returned."""
 
