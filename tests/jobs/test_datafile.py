@@ -1,8 +1,11 @@
 """Data files as people save them give the clean file's examples, or an error that names the line."""
 
+from dataclasses import replace
+
 import pytest
 
-from wavelet.jobs.datafile import read_examples
+from wavelet.jobs import FineTuning
+from wavelet.jobs.datafile import read_request
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*only line")
 
@@ -12,10 +15,10 @@ TEXTS = ["Café, please", 'Say "no"']
 
 @pytest.fixture
 def read(tmp_path):
-    def read(content, suffix="csv", **options):
+    def read(content, suffix="csv", classes=None, **options):
         path = tmp_path / f"data.{suffix}"
         path.write_bytes(content.encode() if isinstance(content, str) else content)
-        return read_examples(path, **options)
+        return read_request([path], replace(FineTuning(**options).request([path]), classes=classes))
 
     return read
 

@@ -14,9 +14,11 @@ from typing import NamedTuple
 from wavelet._utils.phases import Phase, in_phase
 from wavelet.jobs.data.choices import keeping_own_keys
 from wavelet.jobs.data.examples import DataRequest
-from wavelet.jobs.data.names import Columns
+from wavelet.jobs.data.names import Columns, normalize
 from wavelet.jobs.data.rows import parse_condition
+from wavelet.jobs.data.sources import TRAINING_DATA, VALIDATION_DATA
 from wavelet.jobs.data.templates import Template
+from wavelet.jobs.data.wrapped import RowsIn
 from wavelet.jobs.datafile import Examples, read_request
 from wavelet.jobs.held_out import split_indexes
 from wavelet.jobs.model_inputs import takes_only_images
@@ -239,19 +241,30 @@ class FineTuning:
                     f"{option} is for texts, and the model classifies images: leave it out. In a table, --image names "
                     "the images and --label their classes."
                 )
-        return DataRequest.of(
-            sources,
-            Columns(self.text_column, self.pair_column, self.label_column, self.answer_column),
-            self._templates(),
-            task=self.task,
-            reasoning_column=self.reasoning_column,
-            ignore_columns=self.ignore_column or (),
-            drop_rows=self.drop_rows or (),
-            rows_in=self.rows_in,
+        templates = self._templates()
+        by_template = {role: template.column() for role, template in templates.items()}
+        system = by_template.pop("system", None)
+        named = self.text_column, self.pair_column, self.label_column, self.answer_column
+        held_out = _paths(self.validation, self.more_validation) if self.validation and not like else ()
+        return DataRequest(
+            source=", ".join(map(str, sources)),
+            task=like.task if like else self.task,
+            asked=Columns(*(normalize(name) if name else None for name in named))._replace(**by_template),
+            # A template that is just ``{x}`` reads the column ``x`` directly, and needs no rendering.
+            templates=[template for template in templates.values() if template.column() is template.name],
+            system=system,
+            reasoning=normalize(self.reasoning_column) if self.reasoning_column else None,
+            ignored=[normalize(name) for name in self.ignore_column or ()],
+            conditions=self.drop_rows or (),
+            rows_in=RowsIn(self.rows_in, is_validation=like is not None) if self.rows_in else None,
             paragraphs=bool(self.paragraphs),
-            held_out=_paths(self.validation, self.more_validation) if self.validation and not like else (),
+            classes=set(like.labels) if like and like.labels else None,
             like=like,
+            held_out=held_out,
+            option=VALIDATION_DATA if like else TRAINING_DATA,
+            form=like.form if like else None,
             for_images=for_images,
+            must_match=not (held_out or like),  # otherwise a condition may match only in the other split
         )
 
     def _templates(self) -> dict[str, Template]:

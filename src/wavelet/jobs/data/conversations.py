@@ -1,15 +1,17 @@
-"""Builds each record's conversation from its system prompt, earlier turns, prompt, choices, reasoning and answer."""
+"""Turns records into chats, each from its system prompt, earlier turns, prompt, choices, reasoning and answer."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from wavelet.jobs.data import names
+from wavelet.jobs.data import missing, names, unused
 from wavelet.jobs.data.chats import Chat, Message, has_answer, read_messages, read_system_prompt, with_reasoning
 from wavelet.jobs.data.choices import Question, has_choices, read_questions
+from wavelet.jobs.data.examples import DataRequest, Examples
 from wavelet.jobs.data.labels import name_classes
 from wavelet.jobs.data.names import Columns
+from wavelet.jobs.data.rows import RowSelection
 from wavelet.jobs.data.values import (
     Record,
     check_characters,
@@ -34,7 +36,46 @@ class Companions(NamedTuple):
     reasoning: str | None = None
 
 
-def find_companions(
+def chat_examples(
+    rows: RowSelection,
+    present: Sequence[str],
+    columns: Columns,
+    class_names: Mapping[str, Sequence[str]],
+    request: DataRequest,
+) -> Examples:
+    """Return the chats in the rows, and leave out those without an answer. Companions are sought among ``present``."""
+    companions = _find_companions(rows.records, present, columns, request.reasoning)
+    companions = companions._replace(system=request.system or companions.system)
+    holders = [name for name in (columns.text, columns.answer, companions.history) if name]
+    switches = ["loss"] if "loss" in request.ignored and _remove_field(rows.records, holders, "loss") else []
+    chats = _read_conversations(rows.records, columns, companions, class_names=class_names)
+    if columns.answer and not (request.like or companions.choices):
+        missing.check_answers(rows.records, columns.answer, request.source)
+
+    fields = unused.message_fields(rows.records, holders)
+    if request.reasoning and not request.like and request.reasoning not in (*present, *fields):
+        raise ValueError(f"no column or message field is named {request.reasoning}: correct --reasoning-column")
+    fields.pop(request.reasoning or "", None)
+    unused.check_fields({name: values for name, values in fields.items() if name not in request.ignored})
+
+    unanswered = {id(record) for record, chat in zip(rows.records, chats, strict=True) if not has_answer(chat)}
+    rows.leave_out(lambda record: id(record) in unanswered, "no answer from the assistant")
+    chats = [chat for chat in chats if has_answer(chat)]
+    prompts = [next(chat[i].content for i in range(len(chat)) if chat[i + 1].is_answer) for chat in chats]
+    found = {role: name for role, name in companions._asdict().items() if name}
+    return Examples(prompts, None, chats=chats, companions=found, ignored=(*fields, *switches))
+
+
+def _remove_field(records: Sequence[Record], columns: Sequence[str], name: str) -> bool:
+    """Remove a field from the messages in these columns, and return whether any had it."""
+    chats = (chat for column in columns for chat in filled(records, column) if is_messages(chat))
+    messages = [message for chat in chats for message in chat if isinstance(message, dict) and name in message]
+    for message in messages:
+        del message[name]
+    return bool(messages)
+
+
+def _find_companions(
     records: Sequence[Record], present: Sequence[str], columns: Columns, reasoning: str | None
 ) -> Companions:
     """Find the columns of the system prompt, the history and the choices, among those without another role.
@@ -55,7 +96,7 @@ def find_companions(
     return Companions(first_of(names.SYSTEM_COLUMNS), first_of(names.HISTORY_COLUMNS), choices, reasoning)
 
 
-def read_conversations(
+def _read_conversations(
     records: Sequence[Record], columns: Columns, companions: Companions, *, class_names: Mapping[str, Sequence[str]]
 ) -> list[Chat]:
     """Return a conversation for each record. `class_names` maps each column of class ids to its class names.

@@ -10,9 +10,9 @@ from pathlib import Path
 from wavelet.jobs.data import names
 from wavelet.jobs.data.chats import Chat
 from wavelet.jobs.data.image_files import FULL_DECODING, ImageDecoding, ImageSource
-from wavelet.jobs.data.names import Columns, TemplateName, normalize
+from wavelet.jobs.data.names import Columns, TemplateName
 from wavelet.jobs.data.rows import RowSelection, parse_condition
-from wavelet.jobs.data.sources import TRAINING_DATA, VALIDATION_DATA, SourceOption
+from wavelet.jobs.data.sources import SourceOption
 from wavelet.jobs.data.tables import Wanted
 from wavelet.jobs.data.templates import Template
 from wavelet.jobs.data.values import Record
@@ -97,7 +97,7 @@ class Examples:
 
 @dataclass(frozen=True, kw_only=True)
 class DataRequest:
-    """The options with which data is read. They are the arguments of `read_examples`, with normalized column names.
+    """The options with which data is read. `FineTuning.request` makes them, with normalized column names.
 
     Args:
         source: What messages call the data.
@@ -141,50 +141,6 @@ class DataRequest:
     must_match: bool
     recorded_conditions: Collection[str] = ()
     is_input_recorded: bool = False
-
-    @classmethod
-    def of(
-        cls,
-        sources: Sequence[Path],
-        named: Columns,
-        templates: Mapping[str, Template],
-        *,
-        task: str | None,
-        reasoning_column: str | None,
-        ignore_columns: Sequence[str],
-        drop_rows: Sequence[str],
-        rows_in: str | None,
-        paragraphs: bool,
-        held_out: Sequence[Path],
-        like: Examples | None,
-        classes: Collection[str] | None = None,
-        for_images: bool = False,
-    ) -> DataRequest:
-        """Normalize the arguments of `read_examples`. `named` holds the values of the ``--*-column`` options."""
-        if like:
-            task, classes = like.task, set(like.labels) if like.labels else None
-        by_template = {role: template.column() for role, template in templates.items()}
-        system = by_template.pop("system", None)
-        return cls(
-            source=", ".join(map(str, sources)),
-            task=task,
-            asked=Columns(*(normalize(name) if name else None for name in named))._replace(**by_template),
-            # A template that is just ``{x}`` reads the column ``x`` directly, and needs no rendering.
-            templates=[template for template in templates.values() if template.column() is template.name],
-            system=system,
-            reasoning=normalize(reasoning_column) if reasoning_column else None,
-            ignored=[normalize(name) for name in ignore_columns],
-            conditions=drop_rows,
-            rows_in=RowsIn(rows_in, is_validation=like is not None) if rows_in else None,
-            paragraphs=paragraphs,
-            classes=classes,
-            like=like,
-            held_out=held_out,
-            option=VALIDATION_DATA if like else TRAINING_DATA,
-            form=like.form if like else None,
-            for_images=for_images,
-            must_match=not (held_out or like),  # otherwise a condition may match only in the other split
-        )
 
     def wanted(self) -> Wanted:
         """Return the options that the file readers need: the columns to expect, and how to divide a file into rows."""

@@ -7,14 +7,19 @@ from dataclasses import replace
 from pathlib import Path
 
 from wavelet._utils.text.warnings import DataWarning, warn
-from wavelet.jobs.data import image_folders
+from wavelet.jobs.data import image_folders, image_tables
 from wavelet.jobs.data import labels as label_checks
 from wavelet.jobs.data.examples import DataRequest, Examples, check_form
 from wavelet.jobs.data.image_checks import check_images
 from wavelet.jobs.data.image_files import ImageSource
+from wavelet.jobs.data.image_splits import SPLIT_FOLDER, check_split_folders
 from wavelet.jobs.data.image_tree import ImageTree
+from wavelet.jobs.data.names import Columns
+from wavelet.jobs.data.records import FileContents
 from wavelet.jobs.data.rows import RowSelection
 from wavelet.jobs.data.sources import EVALUATED_DATA
+from wavelet.jobs.data.splits import are_splits
+from wavelet.jobs.data.templates import values_at
 from wavelet.jobs.data.values import Record, printable
 
 
@@ -35,7 +40,25 @@ def read_image_folders(trees: Sequence[ImageTree], request: DataRequest) -> Exam
         raise ValueError(f"{request.source}: {error}.") from error
 
 
-def as_images(examples: Examples, images: Sequence[ImageSource], request: DataRequest) -> Examples:
+def with_listed_images(
+    examples: Examples, rows: RowSelection, columns: Columns, contents: FileContents, request: DataRequest
+) -> Examples:
+    """Return the labelled `examples` with the images that their rows list."""
+    assert columns.text is not None
+    images = image_tables.images_in(rows.records, columns.text, contents.columns_by_file)
+    if request.like:
+        table = next(iter(contents.columns_by_file))
+        image_tables.check_namesakes(images, columns.text, table, stops=request.is_input_recorded)
+    elif SPLIT_FOLDER not in request.ignored:
+        decided = (*rows.filtered, *request.ignored)
+        has_split_option = any(are_splits(name, values_at(contents.records, name)) for name in decided)
+        # With validation data of its own, the table may divide a public dataset anew.
+        is_chosen = has_split_option or SPLIT_FOLDER in decided or bool(request.held_out)
+        check_split_folders(rows, request.source, is_chosen=is_chosen)
+    return _as_images(examples, images, request)
+
+
+def _as_images(examples: Examples, images: Sequence[ImageSource], request: DataRequest) -> Examples:
     """Check that the images can be decoded, and return `examples` with them, and with their names as its `texts`."""
     if request.task not in (None, "classification") or not examples.labels or examples.pairs:
         remedy = "give a classifier" if request.option == EVALUATED_DATA else "use a job file for other tasks"
@@ -80,7 +103,7 @@ def _records(trees: Sequence[ImageTree]) -> list[Record]:
 def _examples(rows: RowSelection, request: DataRequest) -> Examples:
     paths = [Path(values["image"]) for _, values in rows.records]
     labels, class_names = label_checks.read_classes(rows.records, "label", (), request)
-    return as_images(Examples([], labels, class_names=class_names, left_out=dict(rows.left_out)), paths, request)
+    return _as_images(Examples([], labels, class_names=class_names, left_out=dict(rows.left_out)), paths, request)
 
 
 def _warn_of_several_labels(names: Sequence[str], labels: Sequence[str], request: DataRequest) -> None:
