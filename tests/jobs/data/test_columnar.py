@@ -9,6 +9,7 @@ from pyarrow import ipc, parquet
 
 from tests.jobs.conftest import settings_of
 from tests.jobs.data.test_saved_reading import FOR_TEXTS, labelled, unlabelled
+from wavelet import DataWarning
 from wavelet.jobs.data import arrow, decoding
 
 pytestmark = [pytest.mark.usefixtures("in_empty_folder"), pytest.mark.filterwarnings("error::wavelet.DataWarning")]
@@ -65,6 +66,18 @@ def test_an_unused_column_changes_nothing(save, kind):
     assert tuple(labelled(FOR_TEXTS, data)) == (TEXTS, LABELS)
     for_single_texts = replace(FOR_TEXTS, columns={"text": "text"})  # otherwise a second text gets a warning
     assert [row.text for row in unlabelled(for_single_texts, data).rows] == TEXTS
+
+
+@pytest.mark.parametrize(("kind", "step"), [(pyarrow.date32(), 1), (pyarrow.timestamp("s"), 86_400)], ids=str)
+@pytest.mark.parametrize("first_day", [3_000_000, 2**30], ids=["year 10183", "beyond what pyarrow prints"])
+def test_far_dates_are_not_suggested_as_a_second_text(save, kind, step, first_day):
+    data = save(extra=pyarrow.array([step * (first_day + day) for day in range(COUNT)], kind))
+    assert [row.text for row in unlabelled(FOR_TEXTS, data).rows] == TEXTS
+
+
+def test_a_second_text_is_suggested_as_a_pair(save):
+    with pytest.warns(DataWarning, match="--pair-column extra"):
+        unlabelled(FOR_TEXTS, save(extra=TEXTS))
 
 
 def test_categories_count_once(save):
