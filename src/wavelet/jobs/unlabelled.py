@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from wavelet._utils.phases import Phase, in_phase
-from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.data.examples import DataRequest
 from wavelet.jobs.data.image_checks import cause_of, check_images, out_of_memory
 from wavelet.jobs.data.image_files import FULL_DECODING, ImageDecoding, open_image
@@ -18,7 +17,7 @@ from wavelet.jobs.data.input_rows import InputReader, InputRow
 from wavelet.jobs.data.names import Columns
 from wavelet.jobs.data.own_outputs import holds_predictions
 from wavelet.jobs.data.sources import EVALUATED_DATA, find_files, suffix_of, warn_of_unread_images
-from wavelet.jobs.data.values import printable
+from wavelet.jobs.data.values import printable, warn_of_data
 from wavelet.jobs.data.wrapped import RowsIn
 from wavelet.jobs.datafile import reporting_errors, run_reader
 from wavelet.jobs.reading_record import ReadingRecord, roles_named_by
@@ -86,7 +85,7 @@ def read_unlabelled(given: FineTuning, record: ReadingRecord, id_column: str | N
             tree = ImageTree.of(source)
             tree.warn_of_predictions()
             if holds_predictions(source):
-                warn(printable(f"{source}: wavelet predict wrote it, and its rows are predicted anew."), DataWarning)
+                warn_of_data(f"{source}: wavelet predict wrote it, and its rows are predicted anew.")
             if request.for_images:
                 rows += _images(source, tree, reader, needs_table=bool(given.image or given.drop_rows))
             else:
@@ -134,4 +133,4 @@ def _check_rows(rows: Sequence[InputRow], request: DataRequest) -> None:
         raise ValueError(f"{request.source}: it has both single texts and pairs: give files of one form.")
     if empty := [row for row in rows if "" in (row.text, row.pair)]:
         finding = f"{len(empty):,} of {len(rows):,} rows have an empty text, first {empty[0].name}"
-        warn(printable(f"{finding}. They keep their places, but their predictions mean nothing."), DataWarning)
+        warn_of_data(f"{finding}. They keep their places, but their predictions mean nothing.")

@@ -13,7 +13,6 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
-from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.data.image_files import (
     FULL_DECODING,
     WHITE,
@@ -25,7 +24,7 @@ from wavelet.jobs.data.image_files import (
     read_encoded,
 )
 from wavelet.jobs.data.image_orientation import decode_upright
-from wavelet.jobs.data.values import printable
+from wavelet.jobs.data.values import warn_of_data
 
 _OPAQUE = 255
 _NUM_FAULTS_SHOWN = 5
@@ -172,7 +171,7 @@ def _warn_of_flaws(images: Sequence[ImageSource], inspections: Sequence[_Inspect
         for flaw in _flaws_under(decoding, inspection):
             flawed[flaw].append(image)
     for flaw, found in flawed.items():
-        warn(printable(f"{len(found):,} of {len(images):,} images, first {found[0]}, {flaw}."), DataWarning)
+        warn_of_data(f"{len(found):,} of {len(images):,} images, first {found[0]}, {flaw}.")
 
 
 def _flaws_under(decoding: ImageDecoding, inspection: _Inspection) -> Iterator[str]:

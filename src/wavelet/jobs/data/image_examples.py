@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.data import image_folders, image_tables
 from wavelet.jobs.data import labels as label_checks
 from wavelet.jobs.data.examples import DataRequest, Examples, check_form
@@ -20,7 +19,7 @@ from wavelet.jobs.data.rows import RowSelection
 from wavelet.jobs.data.sources import EVALUATED_DATA
 from wavelet.jobs.data.splits import are_splits
 from wavelet.jobs.data.templates import values_at
-from wavelet.jobs.data.values import Record, printable
+from wavelet.jobs.data.values import Record, warn_of_data
 
 
 def read_image_folders(trees: Sequence[ImageTree], request: DataRequest) -> Examples:
@@ -112,5 +111,5 @@ def _warn_of_several_labels(names: Sequence[str], labels: Sequence[str], request
         if first_labels.setdefault(name, label) != label:
             finding = f"{name} is listed as both {first_labels[name]!r} and {label!r}, and each row is one example"
             advice = "" if request.like else " Boxes, or several labels on an image, need a job file."
-            warn(printable(f"{finding}.{advice}"), DataWarning)
+            warn_of_data(f"{finding}.{advice}")
             return

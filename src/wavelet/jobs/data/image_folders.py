@@ -12,10 +12,9 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from wavelet._utils.text.terminal import quoted
-from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.data.image_tree import ImageTree
 from wavelet.jobs.data.names import HELD_OUT, TRAINING
-from wavelet.jobs.data.values import Record, printable
+from wavelet.jobs.data.values import Record, warn_of_data
 
 LAYOUT = "put the images of each class into a folder of that name, or list them with their labels in a table"
 
@@ -40,7 +39,7 @@ class Splits(NamedTuple):
         """Return the validation folder, or else the training folder, with a warning if it is named as such."""
         if self.validation is None and self.others is not None:
             message = f"{self.training.path} is used for evaluation, since no other split has folders for the classes."
-            warn(printable(message), DataWarning)
+            warn_of_data(message)
         return self.validation or self.training
 
 
@@ -95,11 +94,11 @@ def warn_of_doubtful_classes(tree: ImageTree, classes: Collection[str]) -> None:
     """Warn if one of the `classes` that are trained on seems to group other classes, or to hold test images."""
     if nested := [name for name in _nested_among_flat(tree) if name in classes]:
         finding = f"unlike other classes, {nested[0]} has its images in inner folders, which count as one class"
-        warn(printable(f"{tree.path}: {finding}. If they are classes, move them up."), DataWarning)
+        warn_of_data(f"{tree.path}: {finding}. If they are classes, move them up.")
     parents = {image.parent for name, folder in tree.folders.items() if name in classes for image in folder.images}
     for parent in sorted(parents):
         if any(HELD_OUT.fullmatch(part.lower()) for part in parent.relative_to(tree.path).parts):
-            warn(printable(f"{parent} is trained on. If it is for evaluation, move it elsewhere."), DataWarning)
+            warn_of_data(f"{parent} is trained on. If it is for evaluation, move it elsewhere.")
             return
 
 

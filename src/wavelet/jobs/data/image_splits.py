@@ -9,11 +9,10 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 
-from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.data.image_tables import are_embedded, listed_paths
 from wavelet.jobs.data.names import HELD_OUT, TRAINING
 from wavelet.jobs.data.rows import RowSelection, dropping
-from wavelet.jobs.data.values import Record, filled, printable, strings_in
+from wavelet.jobs.data.values import Record, filled, strings_in, warn_of_data
 
 SPLIT_FOLDER = "split_folder"
 
@@ -52,7 +51,7 @@ def check_split_folders(rows: RowSelection, source: str, *, is_chosen: bool) -> 
     finding = f"it lists images in folders that seem to be for evaluation ({', '.join(held_out)})"
     ignoring = f"--ignore-column {SPLIT_FOLDER}"
     if is_chosen or held_out == splits:
-        warn(printable(f"{source}: {finding}, and they are trained on. `{ignoring}` accepts that."), DataWarning)
+        warn_of_data(f"{source}: {finding}, and they are trained on. `{ignoring}` accepts that.")
         return
     remedy = " ".join(dropping(SPLIT_FOLDER, split) for split in held_out)
     raise ValueError(f"{finding}. Give `{remedy}` to leave them out, or `{ignoring}` to train on all rows")

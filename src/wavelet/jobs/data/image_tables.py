@@ -8,13 +8,12 @@ from pathlib import Path
 from typing import Any
 
 from wavelet._utils.text.terminal import quoted
-from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.data import names
 from wavelet.jobs.data.image_files import ImageSource, are_image_names
 from wavelet.jobs.data.image_offers import offer_images
 from wavelet.jobs.data.image_store import EmbeddedImage
 from wavelet.jobs.data.names import HELD_OUT, TRAINING, Columns
-from wavelet.jobs.data.values import Record, columns_of, filled, printable, spread, strings_in
+from wavelet.jobs.data.values import Record, columns_of, filled, spread, strings_in, warn_of_data
 
 _TEXT_NAMES = frozenset(
     {*names.TEXT_COLUMNS, *names.PROMPT_COLUMNS, *names.CHAT_COLUMNS, *(first for first, _ in names.PAIRS), "contents"}
@@ -130,7 +129,7 @@ def check_namesakes(images: Sequence[ImageSource], template: str, table: Path, *
                 if stops:
                     for_other = template.replace(folder.name, other.name, 1)
                     raise ValueError(f'{finding}: give `--image "{for_other}"` or `--image "{template}"`')
-                warn(printable(f"{table}: {finding}. If those are meant, give another --image."), DataWarning)
+                warn_of_data(f"{table}: {finding}. If those are meant, give another --image.")
 
 
 def _image_columns(records: Sequence[Record], present: Sequence[str]) -> list[str]:

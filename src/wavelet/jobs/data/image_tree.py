@@ -11,11 +11,10 @@ from functools import cached_property
 from itertools import takewhile
 from pathlib import Path
 
-from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.data.image_files import HEIC_SUFFIXES, KNOWN_FORMATS, is_image
 from wavelet.jobs.data.own_outputs import holds_predictions, is_own_output
 from wavelet.jobs.data.sources import is_beside_data, is_pattern, is_table
-from wavelet.jobs.data.values import printable
+from wavelet.jobs.data.values import warn_of_data
 
 SUBMISSION = re.compile(r"sample[ _-]?submission", re.IGNORECASE)
 """The name of a contest's form for predictions, which lists the test images with made-up labels."""
@@ -96,14 +95,14 @@ class ImageTree:
     def warn_of_predictions(self) -> None:
         """Warn of the predictions that are left out, since the user may have corrected them."""
         for file in filter(holds_predictions, self.own_outputs):
-            warn(printable(f"Left out {file}, which holds the predictions of wavelet predict."), DataWarning)
+            warn_of_data(f"Left out {file}, which holds the predictions of wavelet predict.")
 
     def warn_of_others(self, used: Collection[Path], kind: str) -> None:
         """Warn of the files that are not `used`. `kind` describes the used ones in the message."""
         if others := [file for file in self.files if file not in used]:
             count, first = f"{len(others):,} of {len(self.files):,} files", others[0].relative_to(self.path)
             hint = f" {KNOWN_FORMATS}." if any(file.suffix.lower() in HEIC_SUFFIXES for file in others) else ""
-            warn(printable(f"{self.path}: left out {count}, which are not {kind}, first {first}.{hint}"), DataWarning)
+            warn_of_data(f"{self.path}: left out {count}, which are not {kind}, first {first}.{hint}")
 
 
 def _may_hold_data(path: Path) -> bool:

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from wavelet._utils.text.terminal import quoted
-from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.data import image_tables, kinds, names
 from wavelet.jobs.data.decoding import read_text
 from wavelet.jobs.data.examples import DataRequest
@@ -20,7 +19,7 @@ from wavelet.jobs.data.records import FileContents, read_files
 from wavelet.jobs.data.sources import is_table
 from wavelet.jobs.data.tables import NoHeader
 from wavelet.jobs.data.templates import Template, UnknownField
-from wavelet.jobs.data.values import Record, columns_of, filled, is_blank, printable, spread, string_at
+from wavelet.jobs.data.values import Record, columns_of, filled, is_blank, spread, string_at, warn_of_data
 
 
 class InputRow(NamedTuple):
@@ -85,7 +84,7 @@ class InputReader:
     def _rows(self, contents: FileContents, file: Path) -> list[InputRow]:
         selection = self._request.select(contents.records)
         for reason, count in selection.left_out.items():
-            warn(printable(f"{file}: left out {count:,} rows {reason}."), DataWarning)
+            warn_of_data(f"{file}: left out {count:,} rows {reason}.")
         records, in_file = selection.records, columns_of(selection.records)
         id_columns = choose_id_columns(records, self._id_column)
         if contents.notes:  # Only plain text has them.
@@ -125,7 +124,7 @@ class InputReader:
     ) -> None:
         if "id" in ids and len(ids) > 1:
             finding = f"several columns could be its ids, and the heading id has the values of {ids['id']}"
-            warn(printable(f"{file}: {finding}. To copy only one column, give --id-column."), DataWarning)
+            warn_of_data(f"{file}: {finding}. To copy only one column, give --id-column.")
         # Only a record of the training says whether a model takes single texts or pairs.
         if self._trained_on.text or self._is_text_named or columns.pair or self._request.for_images:
             return
@@ -133,7 +132,7 @@ class InputReader:
             values = filled(spread(records), name)
             if values and name not in self._request.ignored and kinds.are_texts(values) and kinds.is_prose(values):
                 remedy = f"If the model takes pairs, give `--pair-column {quoted(as_written(name))}`"
-                warn(printable(f"{file}: the model reads {columns.text}, and not {name}. {remedy}."), DataWarning)
+                warn_of_data(f"{file}: the model reads {columns.text}, and not {name}. {remedy}.")
 
     def _of_lines(self, records: Sequence[Record], file: Path) -> Columns:
         """Return the only column of plain text. Its lines are finished inputs, so no recorded template applies."""
@@ -142,7 +141,7 @@ class InputReader:
         (column,) = columns_of(records)
         if sum("\t" in line.strip() for line in filled(records, column)) > len(records) / 2:
             message = f"{file}: each whole line is one input, although it has tabs. Save a table as .tsv."
-            warn(printable(message), DataWarning)
+            warn_of_data(message)
         if self._is_text_named and self._request.templates:
             (template,) = self._request.templates
             template.fill(records, {}, str(file))

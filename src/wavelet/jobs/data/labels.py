@@ -13,7 +13,6 @@ import unicodedata
 from collections import Counter
 from collections.abc import Collection, Sequence
 
-from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.data import forms, missing
 from wavelet.jobs.data.examples import DataRequest, Examples
 from wavelet.jobs.data.kinds import list_of_classes
@@ -21,7 +20,7 @@ from wavelet.jobs.data.names import ANSWER_COLUMNS, SCORE_COLUMNS, Columns
 from wavelet.jobs.data.rows import dropping
 from wavelet.jobs.data.sources import EVALUATED_DATA
 from wavelet.jobs.data.templates import paths_in
-from wavelet.jobs.data.values import Record, as_number, printable, strings_in
+from wavelet.jobs.data.values import Record, as_number, strings_in, warn_of_data
 
 _LARGEST_FLOAT32 = 3.4e38
 _TOTAL = re.compile(r"((grand )?totals?|sum|average|mean):?", re.IGNORECASE)
@@ -37,10 +36,12 @@ def read_scores(records: Sequence[Record], column: str, request: DataRequest) ->
     scores = [_score(place, label, column, request) for (place, _), label in zip(records, labels, strict=True)]
     if column not in SCORE_COLUMNS and (label := list_of_classes(labels)):
         place = _place_of(label, records, labels)
-        _warn(f"{source}: {place} has {label!r}, which is read as {as_number(label)} and not as two classes.")
+        warn_of_data(f"{source}: {place} has {label!r}, which is read as {as_number(label)} and not as two classes.")
     missing.check_scores(records, column, source)
     if _ends_with_total(records, scores):
-        _warn(f"{source}: {records[-1][0]} seems to be a row of totals, and is read as an example. Remove it if it is.")
+        warn_of_data(
+            f"{source}: {records[-1][0]} seems to be a row of totals, and is read as an example. Remove it if it is."
+        )
     return scores
 
 
@@ -150,7 +151,7 @@ def _check_spellings(records: Sequence[Record], labels: Sequence[str], column: s
         raise ValueError(f"{_place_of(label, records, labels)} has the label {label!r}, {problem}")
     if classes is None and (rare := [label for label, count in counts.items() if count == 1]):
         more = f" ({len(rare)} labels occur once)" if len(rare) > 1 else ""
-        _warn(f"{source}: only {_place_of(rare[0], records, labels)} has the label {rare[0]!r}{more}.")
+        warn_of_data(f"{source}: only {_place_of(rare[0], records, labels)} has the label {rare[0]!r}{more}.")
 
 
 def _ends_with_total(records: Sequence[Record], scores: Sequence[float]) -> bool:
@@ -181,7 +182,7 @@ def _check_lists(records: Sequence[Record], labels: Sequence[str], source: str, 
         return
     finding = f"{_place_of(label, records, labels)} has the label {label!r}, which seems to list several classes"
     if is_asked_for:
-        _warn(f"{source}: {finding}. Each combination is taken as a class of its own.")
+        warn_of_data(f"{source}: {finding}. Each combination is taken as a class of its own.")
         return
     remedies = "Give `--task classification` to make each combination a class"
     if all(as_number(label) is not None for label in set(labels)):
@@ -195,7 +196,3 @@ def _dropping(column: str, label: str) -> str:
 
 def _place_of(label: str, records: Sequence[Record], labels: Sequence[str]) -> str:
     return records[labels.index(label)][0]
-
-
-def _warn(message: str) -> None:
-    warn(printable(message), DataWarning)

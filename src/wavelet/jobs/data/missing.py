@@ -9,11 +9,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
-from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.data.kinds import are_classes
 from wavelet.jobs.data.rows import dropping
 from wavelet.jobs.data.templates import paths_in, values_at
-from wavelet.jobs.data.values import Record, as_number, is_blank, printable, spread
+from wavelet.jobs.data.values import Record, as_number, is_blank, spread, warn_of_data
 
 NO_VALUE = ("na", "n/a", "n.a.", "#n/a", "<na>", "nan", "null", "\\n", "unlabeled", "unlabelled", "unsup")
 """Markers of a missing value, in lower case, as R, spreadsheets, pandas, SQL and public data sets write them."""
@@ -58,7 +57,7 @@ def check_scores(records: Sequence[Record], column: str, source: str) -> None:
 
 def _warn(marker: _Marker, role: str, source: str) -> None:
     message = f"{source}: {marker.finding}. It is taken as {role}; `{marker.remedy}` leaves such rows out."
-    warn(printable(message), DataWarning)
+    warn_of_data(message)
 
 
 def _markers(records: Sequence[Record], paths: Sequence[str]) -> Iterator[_Marker]:

@@ -6,10 +6,9 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 
 from wavelet._utils.text.terminal import quoted
-from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.data.names import as_written, column_name
 from wavelet.jobs.data.templates import values_at
-from wavelet.jobs.data.values import Record, columns_of, is_blank, printable, spelling
+from wavelet.jobs.data.values import Record, columns_of, is_blank, spelling, warn_of_data
 
 _NUM_VALUES_SHOWN = 10
 
@@ -99,7 +98,7 @@ class RowSelection:
             raise ValueError(f"{removed[0][0]} has {lack}, and no row is complete: fill it in, or name another column")
         if removed:
             count = f"{len(removed):,} of {total:,} rows"
-            warn(printable(f"{self._source}: left out {count} with {lack}, first {removed[0][0]}."), DataWarning)
+            warn_of_data(f"{self._source}: left out {count} with {lack}, first {removed[0][0]}.")
 
     def _remove(self, is_unwanted: Callable[[Record], bool], reason: str) -> Sequence[Record]:
         kept, removed = list[Record](), list[Record]()

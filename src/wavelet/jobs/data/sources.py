@@ -11,11 +11,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from wavelet._utils.text.terminal import quoted
-from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.data.image_files import is_image
 from wavelet.jobs.data.names import HELD_OUT, TRAINING
 from wavelet.jobs.data.own_outputs import holds_results, is_own_output
-from wavelet.jobs.data.values import printable
+from wavelet.jobs.data.values import warn_of_data
 
 SUFFIXES = (".csv", ".tsv", ".jsonl", ".ndjson", ".json", ".parquet", ".arrow", ".txt", ".md")
 
@@ -118,7 +117,7 @@ def warn_of_unread_images(sources: Sequence[Path]) -> None:
         files = _walk(folder)
         if images := list(filter(is_image, files)):
             count = f"{len(images)} of {len(files)} files"
-            warn(printable(f"{folder}: left out {count}, which are images, first {images[0].name}."), DataWarning)
+            warn_of_data(f"{folder}: left out {count}, which are images, first {images[0].name}.")
 
 
 def _in_source(source: Path, option: SourceOption, held_out: Collection[Path]) -> list[Path]:
@@ -161,7 +160,7 @@ def _of_known_formats(source: Path, files: Sequence[Path]) -> list[Path]:
     unknown = [file for file in files if suffix_of(file) not in SUFFIXES]
     if known and unknown:
         count = f"{len(unknown)} of {len(files)} files"
-        warn(printable(f"{source}: left out {count} for their unknown format, first {unknown[0].name}."), DataWarning)
+        warn_of_data(f"{source}: left out {count} for their unknown format, first {unknown[0].name}.")
     return known
 
 
@@ -214,7 +213,7 @@ def _warn_of_mixed_splits(pattern: Path, files: Sequence[Path], option: SourceOp
     held_out = [name for name in names if HELD_OUT.search(name.lower())]
     if 0 < len(held_out) < len(names):
         finding = f"it matches both {option.other_data} and {held_out[0]}, which seems to be for evaluation"
-        warn(printable(f"{pattern}: {finding}."), DataWarning)
+        warn_of_data(f"{pattern}: {finding}.")
 
 
 def _check_one_format(folder: Path, files: Sequence[Path], option: SourceOption) -> None:

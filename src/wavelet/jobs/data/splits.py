@@ -7,12 +7,11 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any
 
 from wavelet._utils.text.terminal import quoted
-from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.data.kinds import are_short
 from wavelet.jobs.data.names import HELD_OUT, PLACEHOLDER, TRAINING, as_written, normalize
 from wavelet.jobs.data.rows import RowSelection, dropping
 from wavelet.jobs.data.templates import values_at
-from wavelet.jobs.data.values import is_blank, printable, spelling, spread
+from wavelet.jobs.data.values import is_blank, spelling, spread, warn_of_data
 
 _MAX_SPLITS = 20  # a column with more values is something else, and is not read to its end
 _SPLIT_NAME = re.compile(r"(.*[_.])?(split(set)?|partition)(_?(name|id|label))?")
@@ -56,7 +55,7 @@ def _check_field(rows: RowSelection, path: str, ignoring: str, source: str) -> N
     if held_out:
         finding = f"the column {path} marks rows as held out for evaluation ({', '.join(held_out)})"
         if is_chosen or held_out == splits:
-            warn(printable(f"{source}: {finding}, and they are trained on. `{ignoring}` accepts that."), DataWarning)
+            warn_of_data(f"{source}: {finding}, and they are trained on. `{ignoring}` accepts that.")
             return
         remedy = " ".join(dropping(path, split) for split in held_out)
         raise ValueError(f"{finding}. Give `{remedy}` to leave them out, or `{ignoring}` to train on all rows")

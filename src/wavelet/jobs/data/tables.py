@@ -15,7 +15,7 @@ from wavelet.jobs.data.image_files import is_image
 from wavelet.jobs.data.image_store import ImageStore
 from wavelet.jobs.data.names import Columns, column_name, column_names, normalize
 from wavelet.jobs.data.offers import show_and_offer
-from wavelet.jobs.data.values import Record, as_number, printable, spread
+from wavelet.jobs.data.values import Record, as_number, spread, warn_of_data
 from wavelet.jobs.data.wrapped import RowsIn
 
 _DELIMITERS = "\t,;|"
@@ -122,7 +122,7 @@ def table_records(lines: Sequence[str], suffix: str, wanted: Wanted) -> Iterator
         records = _records(lines, start, delimiter, wanted, has_header=counts)
         if _begins_with_header(first_rows):
             next(records)
-            warn(printable(f"The line {filled[0].strip()[:80]!r} is taken for a header, and left out."), DataWarning)
+            warn_of_data(f"The line {filled[0].strip()[:80]!r} is taken for a header, and left out.")
         return records
     if _begins_with_header(first_rows):
         return _records(lines, start, delimiter, wanted, has_header=True)

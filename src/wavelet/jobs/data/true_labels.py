@@ -7,14 +7,13 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 
 from wavelet._utils.text.terminal import quoted
-from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.data.examples import DataRequest, Examples
 from wavelet.jobs.data.image_sources import offers_of_folders
 from wavelet.jobs.data.image_tree import SUBMISSION, ImageTree
 from wavelet.jobs.data.names import normalize
 from wavelet.jobs.data.own_outputs import holds_predictions
 from wavelet.jobs.data.templates import paths_in
-from wavelet.jobs.data.values import printable
+from wavelet.jobs.data.values import warn_of_data
 
 _PREDICTED_COLUMNS = {"label", "score"}
 
@@ -31,7 +30,7 @@ def check_not_predictions(files: Sequence[Path], request: DataRequest) -> None:
                 f"{finding}. Give data with true labels, or name their column with --label-column. If you have "
                 "corrected the predictions, rename the column input."
             )
-        warn(printable(f"{finding}, unless you have corrected them."), DataWarning)
+        warn_of_data(f"{finding}, unless you have corrected them.")
 
 
 def check_labels_of(examples: Examples, trees: Sequence[ImageTree], request: DataRequest) -> None:
@@ -44,7 +43,7 @@ def check_labels_of(examples: Examples, trees: Sequence[ImageTree], request: Dat
     for file in examples.files:
         if SUBMISSION.search(file.name):
             finding = f"{file}: its name says that it is a contest's form, whose labels are only placeholders"
-            warn(printable(f"{finding}. Figures on it mean nothing unless you have filled in true ones."), DataWarning)
+            warn_of_data(f"{finding}. Figures on it mean nothing unless you have filled in true ones.")
     if examples.are_images and examples.labels:
         for tree in trees:
             _check_against_folders(examples, tree, request)

@@ -11,6 +11,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, TypeVar
 
+from wavelet._utils.text.warnings import DataWarning, warn
+
 _Item = TypeVar("_Item")
 _NUM_SAMPLED = 1000
 _SURROGATE = re.compile(r"[\ud800-\udfff]")
@@ -125,3 +127,8 @@ def spelling(value: Any) -> str:
 def printable(text: str) -> str:
     """Escape the characters with which a file's contents could control a terminal."""
     return "".join(character if character.isprintable() else repr(character)[1:-1] for character in text)
+
+
+def warn_of_data(message: str) -> None:
+    """Give a `DataWarning`. The message may quote a file's name or contents, so it is made `printable`."""
+    warn(printable(message), DataWarning)
