@@ -18,6 +18,7 @@ from wavelet._utils.native import recipe
 from wavelet._utils.native.compilers import BuildFailed as BuildFailed  # noqa: PLC0414  (released under this module)
 from wavelet._utils.native.compilers import Compiler, how_to_get_compiler, kernel_compilers
 from wavelet._utils.native.compilers import find_compiler as find_compiler  # noqa: PLC0414  (likewise)
+from wavelet._utils.text.warnings import KernelWarning, warn
 from wavelet.devices import library_cache
 
 _Loaded = TypeVar("_Loaded")
@@ -43,6 +44,15 @@ Trial = Callable[[LoadedKernel], Iterable[tuple[Tensor, Tensor]]]
 def obstacle_to_kernels() -> str:
     """Return why this machine cannot run the kernels even with a compiler, or an empty string."""
     return "this build of torch has no OpenMP threads that it could use" if openmp_entry() is None else ""
+
+
+def load_or_warn(load: Callable[[], _Loaded], consequence: str) -> _Loaded | None:
+    """Return ``load()``, or warn and return None. ``consequence`` says what then runs without the kernel."""
+    try:
+        return load()
+    except BuildFailed as error:
+        warn(f"{consequence}, which is slower, because {error}.", KernelWarning)
+        return None
 
 
 def load_kernel(

@@ -16,9 +16,8 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from wavelet._utils.text.warnings import KernelWarning, warn
 from wavelet.devices.attention.problem import Dropout, Gradients, Output, PackedRows, Problem, Ranges
-from wavelet.devices.building import BuildFailed, LoadedKernel, load_kernel
+from wavelet.devices.building import LoadedKernel, load_kernel, load_or_warn
 
 _SOURCE = Path(__file__).with_name("attention.cpp")
 _VIEWS = (
@@ -160,11 +159,7 @@ class NativeAttention:
 @functools.cache
 def native_attention() -> NativeAttention | None:
     """Return the kernel, which the first call loads. If it is unavailable, warn once and return None."""
-    try:
-        return NativeAttention()
-    except BuildFailed as error:
-        warn(f"attention runs without Wavelet's kernel, which is slower, because {error}.", KernelWarning)
-        return None
+    return load_or_warn(NativeAttention, "attention runs without Wavelet's kernel")
 
 
 def _with_adjacent_columns(tensor: Tensor) -> Tensor:

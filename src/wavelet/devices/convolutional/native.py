@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import functools
 
-from wavelet._utils.text.warnings import KernelWarning, warn
-from wavelet.devices.building import BuildFailed
+from wavelet.devices.building import load_or_warn
 from wavelet.devices.convolutional.convolution import NativeBlocks, NativeDepthwise
 from wavelet.devices.convolutional.normalization import NativeNormalization
 from wavelet.devices.convolutional.sliding_windows import NativeWindows
@@ -26,8 +25,4 @@ class ImageKernels:
 @functools.cache
 def image_kernels() -> ImageKernels | None:
     """Return the kernels, which the first call loads. If they are unavailable, warn once and return None."""
-    try:
-        return ImageKernels()
-    except BuildFailed as error:
-        warn(f"convolutional layers run without Wavelet's kernels, which is slower, because {error}.", KernelWarning)
-        return None
+    return load_or_warn(ImageKernels, "convolutional layers run without Wavelet's kernels")

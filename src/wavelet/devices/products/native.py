@@ -13,8 +13,7 @@ from torch import Tensor
 from torch.autograd.graph import increment_version
 
 from wavelet._utils._torch import processor
-from wavelet._utils.text.warnings import KernelWarning, warn
-from wavelet.devices.building import BuildFailed, LoadedKernel, load_kernel
+from wavelet.devices.building import LoadedKernel, load_kernel, load_or_warn
 
 _SOURCE = Path(__file__).with_name("products.cpp")
 _TRIAL_SIZE = 71
@@ -101,11 +100,7 @@ def _without_gaps(matrix: Tensor) -> tuple[Tensor, bool]:
 @functools.cache
 def native_product() -> NativeProduct | None:
     """Return the kernel, which the first call loads. If it is unavailable, warn once and return None."""
-    try:
-        return NativeProduct()
-    except BuildFailed as error:
-        warn(f"linear layers run without Wavelet's kernel, which is slower, because {error}.", KernelWarning)
-        return None
+    return load_or_warn(NativeProduct, "linear layers run without Wavelet's kernel")
 
 
 def is_faster_than_torch() -> bool:

@@ -12,8 +12,7 @@ from torch.autograd.graph import increment_version
 
 from wavelet._utils._torch import processor
 from wavelet._utils.native import recipe
-from wavelet._utils.text.warnings import KernelWarning, warn
-from wavelet.devices.building import BuildFailed, LoadedKernel, load_kernel
+from wavelet.devices.building import BuildFailed, LoadedKernel, load_kernel, load_or_warn
 from wavelet.devices.products.native import CALL_FIELDS, run_product, trial_factors
 
 _ARCH_PRCTL, _GET_PERMITTED_STATES, _TILE_DATA = 158, 0x1022, 1 << 18
@@ -83,11 +82,7 @@ class SplitProduct:
 @functools.cache
 def split_product() -> SplitProduct | None:
     """Return the kernel, which the first call loads. If it is unavailable, warn once and return None."""
-    try:
-        return SplitProduct()
-    except BuildFailed as error:
-        warn(f"matrix products run without Wavelet's kernel for AMX, which is slower, because {error}.", KernelWarning)
-        return None
+    return load_or_warn(SplitProduct, "matrix products run without Wavelet's kernel for AMX")
 
 
 def suits_processor() -> bool:
