@@ -23,8 +23,6 @@ class Training:
     """The training configuration that `Choice.check` validates.
 
     Args:
-        model: The user's model.
-        optimizer: The user's optimizer.
         update: The name of the update rule.
         waves: The number of waves, or ``"auto"``.
         clip_grad_norm: The maximum gradient norm, or None for no clipping.

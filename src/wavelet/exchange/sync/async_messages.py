@@ -43,8 +43,6 @@ class _Message(NamedTuple):
     """A received message.
 
     Args:
-        kind: The type of the message.
-        sender: The sender's rank.
         run: How many times the sender had loaded a state.
         checksum: A hash of the set of weights that the sender trains.
         content: The tensors, concatenated as bytes.
@@ -155,10 +153,6 @@ class AsyncMessages(LocalUpdates):
     A rank sends no new messages until its last ones are answered. It keeps training meanwhile, so its period grows
     longer. At a flush, a rank that is out of data keeps replying until all are. Then all ranks adopt the mean of their
     weights, or rank 0's `Strategy.centre`.
-
-    Args:
-        channel: The connection to the other ranks.
-        strategy: The user's strategy.
     """
 
     def __init__(self, channel: Channel, strategy: Strategy) -> None:
@@ -180,11 +174,7 @@ class AsyncMessages(LocalUpdates):
             )
 
     def watch(self, describe: Callable[[], dict[str, Any]], on_failure: Callable[[BaseException], None]) -> None:
-        """Start sending heartbeats and receiving letters.
-
-        ``describe`` returns this rank's status for the heartbeats. ``on_failure`` is called with the error, from any
-        thread, when another rank has failed or a letter cannot be received.
-        """
+        """Also start receiving messages. ``on_failure`` is called too if one cannot be received."""
         super().watch(describe, on_failure)
 
         def on_error(error: BaseException) -> None:

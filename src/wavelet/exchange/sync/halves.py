@@ -44,7 +44,6 @@ class ScatteredSum:
     A gradient outside the buckets, such as that of an embedding which is sent by rows, is complete on every rank.
 
     Args:
-        channel: The connection to the other ranks.
         buckets: The layout and the flat tensor of each bucket, in the order of the backward.
         gradients: The gradient of each parameter. Those in a bucket are views, which `gather` completes.
 
@@ -114,13 +113,7 @@ class AllReduceInHalves(OrderedAllReduce):
         Finalize(self, _deliver, (self._gathering,), exitpriority=0)
 
     def reduce_scatter(self, wave: int, total: Gradients, share: Share) -> tuple[ScatteredSum, float]:
-        """Do the first half of `finish`, and return the sum with the divisor that makes it a mean.
-
-        Args:
-            wave: The index of the wave that updates next.
-            total: This rank's gradient for each parameter, except those that were sent during the backward.
-            share: The weight of this rank's gradients in the mean.
-        """
+        """Do the first half of `finish`, with its arguments. Return the sum, and the divisor that makes it a mean."""
         flight = self._flights[wave]
         assert flight is not None
         layout, flats = flight.parcel.layout, flight.parcel.flats  # the flight forgets this list when it ends

@@ -69,10 +69,6 @@ class OrderedAllReduce(AmongRanks):
     If an update uses the gradients of all waves, each rank's weight in the mean is sent between the header and the
     buckets. For an update that only predicts weights, the buckets are quantized, after a collective that finds their
     scales.
-
-    Args:
-        choice: The user's settings.
-        channel: The connection to the other ranks.
     """
 
     _num_buckets = NUM_BUCKETS
@@ -111,13 +107,7 @@ class OrderedAllReduce(AmongRanks):
     ) -> Count:
         """Open the all-reduce for the next update of ``wave``, and send its header.
 
-        Args:
-            wave: The index of the wave.
-            number: The number of the update's last batch.
-            count: The number of batches that this rank contributes, or of their parts under an asynchronous rule.
-            numbers: The optimizer's hyperparameters, which the ranks average.
-            rate: The largest learning rate, which this exchange does not need.
-            trained: Whether each parameter may get a gradient.
+        ``count`` is in batches, or in their parts under an asynchronous rule. The ranks average the ``numbers``.
         """
         weights = self._runtime.weights[wave]
         pattern = tuple(trained)

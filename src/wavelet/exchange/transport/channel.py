@@ -28,11 +28,7 @@ Kind = TypeVar("Kind", bound="Flight")
 
 
 class Channel:
-    """An ordered queue of collectives among the ranks of one engine.
-
-    Args:
-        ranks: The participating ranks and their process group.
-    """
+    """An ordered queue of collectives among the ranks of one engine."""
 
     _num_made = 0
 
@@ -55,11 +51,7 @@ class Channel:
         return self._setting.runtime
 
     def watch(self, describe: Callable[[], dict[str, Any]], on_failure: Callable[[BaseException], None]) -> None:
-        """Start sending heartbeats, and watching for other ranks' failures.
-
-        ``describe`` returns this rank's status for the heartbeats. The heartbeat thread calls ``on_failure`` with an
-        error when another rank has failed.
-        """
+        """Start sending heartbeats, and watching for other ranks' failures, as `Exchange.watch` describes."""
         self._heartbeat = Heartbeat(self.ranks.group, self.ranks.of_first(uuid.uuid4().hex), describe, on_failure)
 
     def open(self, kind: type[Kind], number: int, size: int, check: Callable[[Flight], None] | None = None) -> Kind:
@@ -187,11 +179,7 @@ def _exit_if_stuck(under_way: set[tuple[int, int]], num_made: int) -> None:
 
 
 class AmongRanks(Exchange):
-    """The base class of exchanges that communicate through a `Channel`.
-
-    Args:
-        channel: The connection to the other ranks.
-    """
+    """The base class of exchanges that communicate through a `Channel`."""
 
     def __init__(self, channel: Channel) -> None:
         self.num_ranks = channel.ranks.size
@@ -210,7 +198,6 @@ class AmongRanks(Exchange):
         self._channel.watch(describe, on_failure)
 
     def of_first(self, value: Any) -> Any:
-        """Return rank 0's ``value``."""
         return self._channel.ranks.of_first(value)
 
     def fail(self, error: BaseException) -> None:

@@ -17,7 +17,6 @@ class Transfer:
     ranks' programs do meanwhile.
 
     Args:
-        channel: The connection to the other ranks.
         tag: A number that all ranks give to this transfer, and to no other transfer that is in flight.
         sent: The tensor for each other rank, which must not change until `wait` has returned.
         received: The tensor into which each other rank's message is written.
