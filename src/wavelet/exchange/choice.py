@@ -119,10 +119,10 @@ def implementation(choice: Choice, channel: Any) -> Exchange:
     raise TypeError(f"{type(choice).__name__} cannot run: derive it from Strategy, or override make().")
 
 
-def check_number(name: str, value: object, allowed: str, *, least: float = 0, most: float = float("inf")) -> None:
-    """Raise a ValueError that recommends ``allowed``, unless ``value`` is a number in (``least``, ``most``)."""
+def check_number(name: str, value: object, allowed: str, *, most: float = float("inf")) -> None:
+    """Raise a ValueError that recommends ``allowed``, unless ``value`` is a number in (0, ``most``)."""
     is_number = isinstance(value, (int, float)) and not isinstance(value, bool)
-    if not is_number or not least < value < most:  # type: ignore[operator]
+    if not is_number or not 0 < value < most:  # type: ignore[operator]
         raise ValueError(f"{name}={value!r} makes no sense: use {allowed}.")
 
 

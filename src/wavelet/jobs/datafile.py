@@ -111,7 +111,7 @@ def _is_image_folder(tree: ImageTree, request: DataRequest) -> bool:
 def _files_of(source: Path, tree: ImageTree, request: DataRequest, without: Collection[Path]) -> list[Path]:
     if request.for_images:
         return find_tables(source, tree, request.option, without)
-    return find_files([source], option=request.option, without=without)
+    return find_files(source, option=request.option, without=without)
 
 
 def _read(files: list[Path], trees: Sequence[ImageTree], request: DataRequest, *, are_named: bool) -> Examples:

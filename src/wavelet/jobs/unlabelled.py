@@ -118,7 +118,7 @@ def _images(source: Path, tree: ImageTree, reader: InputReader, *, needs_table: 
 
 
 def _texts(source: Path, reader: InputReader, *, has_whole_files: bool) -> Iterator[InputRow]:
-    for file in find_files([source], option=EVALUATED_DATA):
+    for file in find_files(source, option=EVALUATED_DATA):
         if has_whole_files and file != source and suffix_of(file) == ".txt":
             yield reader.read_whole(file)
         else:

@@ -27,7 +27,6 @@ def offer_images(records: Sequence[Record], table: Path, *, needs_label: bool) -
     """Return the end of an error message: each field with a sample, and the options that reach the images.
 
     Args:
-        records: The rows of the table.
         table: The table's file. Images are searched for in and below its folder.
         needs_label: Whether the suggested options must name the column of the labels too.
     """

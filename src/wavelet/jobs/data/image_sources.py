@@ -24,11 +24,7 @@ _MAX_TABLES_TRIED = 10
 def find_tables(source: Path, tree: ImageTree, option: SourceOption, without: Collection[Path] = ()) -> list[Path]:
     """Return the tables of one source, for a model that takes images.
 
-    Args:
-        source: The file, folder or pattern that the user has named.
-        tree: The listing of the source's files, with its images and its tables.
-        option: The command-line option that named the source, for the suggestions in error messages.
-        without: The validation files, which must not become training data.
+    ``tree`` lists the source's files. The other arguments are those of `find_files`.
 
     Raises:
         ValueError: The source has no tables, or it is not clear which of them are meant.
@@ -44,7 +40,7 @@ def find_tables(source: Path, tree: ImageTree, option: SourceOption, without: Co
         raise ValueError(f"{source}: it has no images that can be read{found}. {KNOWN_FORMATS}.")
     others = set(tree.files) - set(tree.tables) - set(tree.images)
     try:
-        return find_files([source], option=option, without=[*without, *others])
+        return find_files(source, option=option, without=[*without, *others])
     except ValueError as error:
         if not (tree.images and source.is_dir()):
             raise

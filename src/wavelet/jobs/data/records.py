@@ -11,13 +11,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.data import decoding, forms, prose
 from wavelet.jobs.data.arrow import ColumnarReader
 from wavelet.jobs.data.names import PROMPT_COLUMNS, TEXT_COLUMNS, Columns, as_written, column_names
 from wavelet.jobs.data.sources import SUFFIXES, is_table, suffix_of
 from wavelet.jobs.data.tables import NoHeader, Wanted, table_records
-from wavelet.jobs.data.values import Record, columns_of, is_messages, printable, spread
+from wavelet.jobs.data.values import Record, columns_of, is_messages, spread, warn_of_data
 from wavelet.jobs.data.wrapped import unwrap
 
 _COLUMNAR = (".parquet", ".arrow")
@@ -256,10 +255,7 @@ def read_class_folders(files: Sequence[Path], wanted: Wanted, task: str | None) 
             "Give `--task classification` to classify each file by its folder, or `--task lm` to train on the lines"
         )
     if beside := [file.name for file in files if file not in labels]:
-        warn(
-            printable(f"{root}: left out {len(beside)} files beside the classes' folders, first {beside[0]}."),
-            DataWarning,
-        )
+        warn_of_data(f"{root}: left out {len(beside)} files beside the classes' folders, first {beside[0]}.")
     if sum(file.stat().st_size for file in labels) > decoding.MAX_FILE_BYTES:
         raise decoding.too_large()
     return FileContents([_example(file, label, root) for file, label in labels.items()], {}, {}, set())

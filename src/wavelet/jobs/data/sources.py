@@ -69,27 +69,22 @@ def is_beside_data(path: Path) -> bool:
     return bool(_NOT_DATA.fullmatch(path.name))
 
 
-def find_files(
-    sources: Sequence[Path], *, option: SourceOption = TRAINING_DATA, without: Collection[Path] = ()
-) -> list[Path]:
-    """Return the files of all `sources`. The files of each folder or pattern are sorted by name.
+def find_files(source: Path, *, option: SourceOption, without: Collection[Path] = ()) -> list[Path]:
+    """Return the files of a source. Those of a folder or a pattern are sorted by name.
 
     A folder or a pattern never gives a file that Wavelet has written.
 
     Args:
-        option: The command-line option that named the sources, for the suggestions in error messages.
+        option: The command-line option that named the source, for the suggestions in error messages.
         without: The validation files, which a folder or a pattern must not bring into the training data.
 
     Raises:
-        ValueError: A source has no data files, or it is not clear which of them are meant.
+        ValueError: The source has no data files, or it is not clear which of them are meant.
     """
     held_out = {file.resolve() for file in without}
-    files = []
-    for source in sources:
-        found = _in_source(source, option, held_out) or _in_source(source, option, ())  # the source may be all held out
-        if not found:
-            raise ValueError(f"{source}: it has no data files: name files that end in {', '.join(SUFFIXES)}.")
-        files += found
+    files = _in_source(source, option, held_out) or _in_source(source, option, ())  # the source may be all held out
+    if not files:
+        raise ValueError(f"{source}: it has no data files: name files that end in {', '.join(SUFFIXES)}.")
     return files
 
 

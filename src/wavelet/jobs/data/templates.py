@@ -10,9 +10,8 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.data.names import TemplateName, as_written, normalize
-from wavelet.jobs.data.values import Record, is_blank, is_messages, parsed_cell, printable, string_at
+from wavelet.jobs.data.values import Record, is_blank, is_messages, parsed_cell, string_at, warn_of_data
 
 _PIECE = re.compile(r"\{\{|\}\}|\\[nt\\]|\{[^{}]*\}|[{}]|[^{}\\]+|\\")
 _ESCAPES = {"{{": "{", "}}": "}", r"\n": "\n", r"\t": "\t", "\\\\": "\\"}
@@ -94,10 +93,7 @@ class Template:
             raise UnknownField(f"no row has a value for {unknown[0]} in {self._option}")
         if incomplete:
             count = f"{len(incomplete):,} of {len(records):,} rows"
-            warn(
-                printable(f"{source}: {count} leave a field of {self._option} empty, first {incomplete[0]}."),
-                DataWarning,
-            )
+            warn_of_data(f"{source}: {count} leave a field of {self._option} empty, first {incomplete[0]}.")
 
     def text_of(self, record: Record) -> str:
         """Return the template's text for one record, which stays as it is."""
