@@ -109,7 +109,8 @@ class FastNormalization(SelfContainedFunction):
         if audit is not None:
             if ctx.is_silu:
                 gradient = torch.ops.aten.silu_backward(gradient, kernels.normalization.normalize(norm))
-            _audit_norm_gradients(audit, found, norm, gradient, passed_in_torch, needs)
+            gradient = gradient if passed_in_torch is None else gradient.where(passed_in_torch, 0.0)
+            _audit_norm_gradients(audit, found, norm, gradient, needs)
         return *no_gradients, *found
 
 
@@ -216,7 +217,7 @@ def _audit_activation(audit: OwnResults, activation: Activation, reference: Tens
 
 
 def _audit_norm_gradients(
-    audit: OwnResults, found: Results, norm: Normalization, gradient: Tensor, passed: Any, needs: Sequence[bool]
+    audit: OwnResults, found: Results, norm: Normalization, gradient: Tensor, needs: Sequence[bool]
 ) -> None:
     """Compare the gradients for the images, the weight, the bias and a residual with torch's."""
 
@@ -228,7 +229,6 @@ def _audit_norm_gradients(
             gradients = *torch.autograd.grad(normalized, leaves, gradient), gradient
         return [result if is_needed else None for result, is_needed in zip(gradients, needs, strict=True)]
 
-    gradient = gradient if passed is None else gradient.where(passed, 0.0)
     operands = gradient, norm.images, norm.weight, norm.bias, *norm.mean_and_variance()
     audit.compare("gradient of a normalization", found, in_torch, *operands)
 
