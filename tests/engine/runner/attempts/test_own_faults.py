@@ -16,21 +16,25 @@ from wavelet.decisions.faults import RAISE_FAULTS
 
 FAULT = r"Wavelet's own code raised TypeError .* in wavelet\.\S+, line \d+\. The fault is Wavelet's"
 PLACES = {
-    "gradient check": ("waves.microbatches.check.norm_of", next_token, {}),
-    "check for skipping": ("waves.skipping.skipper.operators_of", next_token, {}),
-    "handler of an operator": ("waves.skipping.token_wise.Storage", contrastive, {}),
-    "verification of a microbatch": ("waves.microbatches.forward_verification.read_terms", next_token, {}),
+    "gradient check": ("optimizations.microbatches.check.norm_of", next_token, {}),
+    "check for skipping": ("optimizations.skipping.skipper.operators_of", next_token, {}),
+    "handler of an operator": ("optimizations.skipping.token_wise.Storage", contrastive, {}),
+    "verification of a microbatch": ("engine.runner.attempts.forward_verification.read_terms", next_token, {}),
     "verification of skipping": (
-        "waves.microbatches.forward_verification.ForwardVerification.require_same_buffers",
+        "engine.runner.attempts.forward_verification.ForwardVerification.require_same_buffers",
         contrastive,
         {},
     ),
     "backward": ("waves.backward.Backward._work_off", next_token, {}),
-    "fast dropout": ("waves.skipping.mode.Rewriting._is_fast", contrastive, {"microbatches": 1, "fast_dropout": True}),
-    "given microbatches": ("waves.microbatches.check.norm_of", next_token, {"microbatches": 2}),
-    "measurement": ("waves.skipping.fast_path.Skipping", next_token, {"budget": "1GiB"}),
-    "check of a module": ("engine.synchronous.inside.independence.learn_placements", contrastive, {"budget": "3MiB"}),
-    "microbatch of a module": ("engine.synchronous.inside.modules.Sizes", contrastive, {"budget": "3MiB"}),
+    "fast dropout": (
+        "optimizations.skipping.mode.Rewriting._is_fast",
+        contrastive,
+        {"microbatches": 1, "fast_dropout": True},
+    ),
+    "given microbatches": ("optimizations.microbatches.check.norm_of", next_token, {"microbatches": 2}),
+    "measurement": ("optimizations.skipping.fast_path.Skipping", next_token, {"budget": "1GiB"}),
+    "check of a module": ("engine.runner.inside.independence.learn_placements", contrastive, {"budget": "3MiB"}),
+    "microbatch of a module": ("engine.runner.inside.modules.Sizes", contrastive, {"budget": "3MiB"}),
 }
 """For each, a name of Wavelet's that becomes None, so that calling it raises; and a loss and options that get there."""
 

@@ -81,9 +81,9 @@ def test_an_error_that_the_plain_loop_has_too_costs_nothing():
 @pytest.mark.parametrize(
     "name",
     [
-        "engine.synchronous.audit.baseline.differences",
-        "engine.synchronous.audit.runs.kept_outputs",
-        "waves.kernels.convolutional.operators.algorithm_for",
+        "engine.runner.audit.baseline.differences",
+        "engine.runner.audit.runs.kept_outputs",
+        "optimizations.kernels.convolutional.operators.algorithm_for",
     ],
 )
 def test_a_fault_of_our_own_is_remembered_too(name, monkeypatch):
