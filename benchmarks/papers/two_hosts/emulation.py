@@ -22,7 +22,7 @@ from helpers import harness
 from papers.two_hosts.link import AdjustableLink
 from wavelet.jobs.suite import DEMO
 from wavelet.tools.bench.scripts import print_markdown, spread
-from wavelet.tools.bench.turns import speedups
+from wavelet.tools.bench.turns import speedup_of_medians
 from wavelet.tools.bench.two_ranks.demo import BATCH_SIZE, THREADS, TITLES, DemoTask, compare, run_demo
 from wavelet.tools.bench.worker import set_up_process
 
@@ -54,11 +54,11 @@ def measure(num_runs: int, path: Path) -> None:
 
 
 def table_of(path: Path) -> list[list[str]]:
-    """Return a row for each system. A run counts with the median of its rounds, and a cell has the runs' spread."""
+    """Return a row for each system. As in the demo, a run compares median times. A cell has the runs' spread."""
     runs = harness.read_cases(path).values()
 
     def ratios(name: str, other: str, link: str) -> list[float]:
-        return [statistics.median(speedups(run["emulated"][name], over=run[link][other])) for run in runs]
+        return [speedup_of_medians(run["emulated"][name], over=run[link][other]) for run in runs]
 
     return [
         [

@@ -67,6 +67,11 @@ def speedups(seconds: Iterable[float], *, over: Iterable[float]) -> list[float]:
     return [theirs / ours for ours, theirs in zip(seconds, over, strict=False)]
 
 
+def speedup_of_medians(seconds: Iterable[float], *, over: Iterable[float]) -> float:
+    """Return the ratio of two systems' median times. Checks that slow different rounds of each system drop out."""
+    return statistics.median(over) / statistics.median(seconds)
+
+
 class Spread(NamedTuple):
     """The median and the range of a figure over the rounds."""
 

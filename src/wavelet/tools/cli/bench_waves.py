@@ -11,7 +11,7 @@ from typing import Any
 from wavelet._utils.text.tables import Table, ratio, show, significant
 from wavelet.tools.bench.launch import Event
 from wavelet.tools.bench.provenance import bench_header
-from wavelet.tools.bench.turns import speedups
+from wavelet.tools.bench.turns import speedup_of_medians, speedups
 from wavelet.tools.bench.two_ranks.demo import BATCH_SIZE, TITLES, DemoTask, run_demo
 from wavelet.tools.bench.two_ranks.timeline import IDLE, SENDING, Timeline, draw
 from wavelet.tools.cli.bench_paired import demo_job
@@ -77,7 +77,7 @@ def _show_speeds(systems: Rounds) -> None:
     table = Table("The same batches for all, without dropout", ("system", *numbers, "update"), numbers=numbers)
     for name, turns in systems.items():
         seconds = statistics.median(_seconds(turns))
-        speed = statistics.median(_seconds(systems["ddp"])) / seconds
+        speed = speedup_of_medians(_seconds(turns), over=_seconds(systems["ddp"]))
         losses = significant(turns[0]["loss"]), significant(turns[-1]["loss"])
         table.row(TITLES[name], f"{seconds:.2f}", ratio(speed), *losses, "its own" if name == "neighbour" else "DDP's")
     show(table)
@@ -95,8 +95,8 @@ def _show_gains(systems: Rounds) -> None:
 
 
 def _gain(turns: Turns, *, over: Turns) -> str:
-    """Compare the table's median times, from which each system's checks drop out, and give the range of the rounds."""
-    gain = statistics.median(_seconds(over)) / statistics.median(_seconds(turns))
+    """Compare the table's median times, and give the range of the rounds."""
+    gain = speedup_of_medians(_seconds(turns), over=_seconds(over))
     in_rounds = speedups(_seconds(turns), over=_seconds(over))
     return f"{gain:.2f} × ({min(in_rounds):.2f}–{max(in_rounds):.2f})"
 
