@@ -6,8 +6,10 @@ the next batch on another stream, so a second stream hardly raises the allocated
 
 from __future__ import annotations
 
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 import torch
 
@@ -27,6 +29,24 @@ def seconds_of(work: Callable[[], object], device: torch.device | None = None) -
     work()
     wait_for(device)
     return time.perf_counter() - started
+
+
+@contextmanager
+def sampling(read: Callable[[], object], interval: float) -> Iterator[None]:
+    """Call ``read`` from another thread after every ``interval`` seconds, for as long as the context lasts."""
+    has_ended = threading.Event()
+
+    def keep_reading() -> None:
+        while not has_ended.wait(interval):
+            read()
+
+    reader = threading.Thread(target=keep_reading, name="wavelet sampling", daemon=True)
+    reader.start()
+    try:
+        yield
+    finally:
+        has_ended.set()
+        reader.join()
 
 
 def begin_peak(device: torch.device) -> int | None:

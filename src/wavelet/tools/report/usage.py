@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
@@ -17,7 +16,7 @@ from wavelet.devices.allocator import MemoryReuse, pool_stats
 from wavelet.engine import Wavelet
 from wavelet.exchange import Alone
 from wavelet.jobs import Job
-from wavelet.tools.report.meters import begin_peak, most_reserved, read_peak, wait_for
+from wavelet.tools.report.meters import begin_peak, most_reserved, read_peak, sampling, wait_for
 from wavelet.tools.report.style import Colours, axis, layout, plain, rounded
 
 ONE_WAVE, TWO_WAVES = "one wave", "two waves"
@@ -61,7 +60,6 @@ class Usage(NamedTuple):
 def record_usage(work: Callable[[], object], device: torch.device) -> Usage:
     """Run some work while another thread takes readings. On a CPU the pool must be in use, to count the bytes."""
     usage = Usage([0.0], [0], [0.0])
-    has_ended = threading.Event()
     begin_peak(device)
     allocated, started, busy = read_peak(device), time.perf_counter(), time.process_time()
 
@@ -71,18 +69,9 @@ def record_usage(work: Callable[[], object], device: torch.device) -> Usage:
         begin_peak(device)
         usage.processor_seconds.append(time.process_time() - busy)
 
-    def keep_reading() -> None:
-        while not has_ended.wait(_INTERVAL):
-            read()
-
-    reader = threading.Thread(target=keep_reading, name="wavelet usage", daemon=True)
-    reader.start()
-    try:
+    with sampling(read, _INTERVAL):
         work()
         wait_for(device)
-    finally:
-        has_ended.set()
-        reader.join()
     read()
     return usage
 

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import bisect
 import itertools
-import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple
+
+from wavelet.tools.report.meters import sampling
 
 Span = tuple[float, float]
 Reading = tuple[float, float]
@@ -50,19 +51,8 @@ class Timeline(NamedTuple):
 def reading_processor_time() -> Iterator[list[Reading]]:
     """Fill a list with readings, from a thread, for as long as the context lasts."""
     readings: list[Reading] = []
-    has_ended = threading.Event()
-
-    def read() -> None:
-        while not has_ended.wait(_SECONDS_BETWEEN_READINGS):
-            readings.append((time.perf_counter(), time.process_time()))
-
-    reader = threading.Thread(target=read, name="timeline", daemon=True)
-    reader.start()
-    try:
+    with sampling(lambda: readings.append((time.perf_counter(), time.process_time())), _SECONDS_BETWEEN_READINGS):
         yield readings
-    finally:
-        has_ended.set()
-        reader.join()
 
 
 def draw(timeline: Timeline, seconds_per_column: float) -> tuple[str, str]:
