@@ -10,13 +10,15 @@ from typing import Any, NamedTuple
 
 import torch
 
-from wavelet.tools.bench.paired.task import RUN_STEPS
+from wavelet.tools.bench.paired.named_loops import LOOPS, RUN_STEPS
 from wavelet.tools.bench.scripts import print_markdown, spread
 from wavelet.tools.bench.turns import speedups
 
 DEFAULT, AS_WRITTEN = "Wavelet", "As written"
 AUTOCAST = "Autocast alone"
 """The loop as written under bf16 autocast."""
+COMMON_LOOPS = {AS_WRITTEN: LOOPS["written"], AUTOCAST: LOOPS["written"], DEFAULT: LOOPS["default"]}
+"""The loops of those three systems. `autocast_of` gives their precision."""
 NEVER = "never"
 
 System = Mapping[str, Any]

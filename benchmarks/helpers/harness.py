@@ -12,9 +12,9 @@ import os
 import sys
 import tempfile
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -22,9 +22,10 @@ import torch.distributed as dist
 from wavelet.devices.allocator import VARIABLE, allocator_in_use, install_pool
 from wavelet.jobs import FineTuning, load
 from wavelet.jobs.suite import data_file
+from wavelet.tools.bench import worker
 from wavelet.tools.bench.bf16 import is_bf16_fast
 from wavelet.tools.bench.hosts import Hosts, why_not
-from wavelet.tools.bench.launch import Launch, RunFailed, Workers, serve
+from wavelet.tools.bench.launch import Launch, RunFailed, Workers
 from wavelet.tools.bench.provenance import provenance
 from wavelet.tools.report.outputfile import JsonFile
 
@@ -32,6 +33,28 @@ BENCHMARKS = Path(__file__).resolve().parents[1]
 NUM_RANKS = 2
 WITH_BF16_UNITS = "bf16_units.json"
 """The name of a script's results from a processor with units for bfloat16."""
+
+
+class ScriptCall(NamedTuple):
+    """A call that can be pickled, although a script's functions cannot: a worker has another ``__main__``."""
+
+    path: str
+    function: str
+    arguments: str
+
+    @classmethod
+    def of(cls, function: Callable[..., Any], arguments: Mapping[str, Any]) -> ScriptCall:
+        path = Path(inspect.getfile(function)).resolve()
+        return cls(str(path), function.__name__, json.dumps(arguments, default=os.fspath))
+
+    def load(self) -> Callable[[], Any]:
+        """Import the script, and return the function with its arguments."""
+        spec = importlib.util.spec_from_file_location("benchmark_script", self.path)
+        assert spec is not None
+        assert spec.loader is not None
+        script = sys.modules[spec.name] = importlib.util.module_from_spec(spec)
+        spec.loader.exec_module(script)
+        return partial(getattr(script, self.function), **json.loads(self.arguments))
 
 
 def download(name: str, folder: str | Path | None) -> None:
@@ -46,9 +69,7 @@ def download(name: str, folder: str | Path | None) -> None:
 
 def launch_of(function: Callable[..., Any], environment: Mapping[str, str], /, **arguments: Any) -> Launch:
     """Describe a worker that calls a top-level function of a script. Its result is the field ``value``."""
-    task = {"path": str(Path(inspect.getfile(function)).resolve()), "function": function.__name__}
-    search_path = os.pathsep.join(filter(None, [environment.get("PYTHONPATH"), str(BENCHMARKS)]))
-    return Launch("helpers.harness", {**task, "arguments": arguments}, {**environment, "PYTHONPATH": search_path})
+    return Launch(partial(_call_here, ScriptCall.of(function, arguments)), _with_benchmarks(environment))
 
 
 def call(function: Callable[..., Any], environment: Mapping[str, str], /, **arguments: Any) -> Any:
@@ -64,10 +85,11 @@ def run_ranks(function: Callable[..., None], rate: str | None, /, **arguments: A
     """
     if reason := why_not():
         raise SystemExit(f"This benchmark needs network namespaces, but {reason}.")
-    launch = launch_of(function, {**os.environ, VARIABLE: "pool", "HF_HUB_OFFLINE": "1"}, **arguments)
+    script_call = ScriptCall.of(function, arguments)
+    environment = _with_benchmarks({**os.environ, VARIABLE: "pool", "HF_HUB_OFFLINE": "1"})
     with tempfile.TemporaryDirectory() as folder, Hosts(NUM_RANKS, rate=rate) as hosts:
         launches = [
-            replace(launch, host=host, task={**launch.task, "rank": rank, "rendezvous": f"{folder}/store"})
+            Launch(partial(_call_on_rank, rank, f"{folder}/store", script_call), environment, host)
             for rank, host in enumerate(hosts)
         ]
         try:
@@ -87,26 +109,22 @@ def run_script(entry: Callable[[], None]) -> None:
         raise SystemExit(f"{failure.details}\nA worker failed: {failure.reason}") from None
 
 
-def main() -> None:
-    """Serve the task of `launch_of` that is on standard input."""
-    serve(_call_here)
+def _with_benchmarks(environment: Mapping[str, str]) -> dict[str, str]:
+    search_path = os.pathsep.join(filter(None, [environment.get("PYTHONPATH"), str(BENCHMARKS)]))
+    return {**environment, "PYTHONPATH": search_path}
 
 
-def _call_here(task: dict[str, Any]) -> dict[str, Any]:
-    spec = importlib.util.spec_from_file_location("benchmark_script", task["path"])
-    assert spec is not None
-    assert spec.loader is not None
-    script = sys.modules[spec.name] = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(script)
-    if "rank" in task:
-        install_pool()
-        torch.set_flush_denormal(True)
-        meeting = f"file://{task['rendezvous']}"
-        dist.init_process_group("gloo", init_method=meeting, rank=task["rank"], world_size=NUM_RANKS)
-    value = getattr(script, task["function"])(**task["arguments"])
-    if "rank" in task:
+def _call_here(script_call: ScriptCall) -> dict[str, Any]:
+    return {"value": script_call.load()()}
+
+
+def _call_on_rank(rank: int, rendezvous: str, script_call: ScriptCall) -> dict[str, Any]:
+    function = script_call.load()
+    install_pool()
+    worker.set_up_process("cpu", None)
+    with worker.process_group(rendezvous, rank, NUM_RANKS):
+        value = function()
         dist.barrier()
-        dist.destroy_process_group()
     return {"value": value}
 
 
@@ -152,7 +170,3 @@ def read_cases(path: str | Path) -> dict[str, Any]:
 def store_case(path: str | Path, name: str, result: Mapping[str, Any]) -> None:
     """On rank 0, add or replace one case of a result file, with the machine and the commit that measured it."""
     store(path, "cases", {name: {**result, **provenance()}})
-
-
-if __name__ == "__main__":
-    main()

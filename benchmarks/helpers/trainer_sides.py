@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import csv
+import itertools
 import json
 import os
 import random
 import socket
 import tempfile
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -18,6 +19,7 @@ from typing import Any
 import torch
 import transformers
 
+from wavelet.jobs.loops import Loop
 from wavelet.tools.bench.launch import Workers, pause
 from wavelet.tools.bench.turns import take_turns
 from wavelet.tools.report.machine import peak_resident_bytes
@@ -68,6 +70,14 @@ class TrainerSide:
                         engine.runtime.check_without_training(batch)
                     report["run_check_seconds"] = engine.runtime.check_seconds
             self.wait(report)
+
+    def run(self, loop: Loop, run: Iterator[Any]) -> None:
+        """Train on the first batches of a run. An engine then makes the checks of the others."""
+        batches = list(itertools.islice(run, self.steps))
+        with loop:
+            self.wait()
+            for batch in batches:
+                self.stepped(loop.step(batch)(), getattr(loop, "engine", None), rest_of_run=run)
 
     def rows(self, name: str) -> list[Any]:
         with (self.data / name).open(encoding="utf-8", newline="") as file:

@@ -13,9 +13,9 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch.nn.parallel import DistributedDataParallel
 
 from wavelet.jobs import Job
+from wavelet.tools.bench.ddp import DdpLoop
 from wavelet.tools.bench.hosts import INTERFACE, link_sent_bytes
 from wavelet.tools.bench.scripts import gather
 
@@ -30,42 +30,23 @@ def fresh(job: Job) -> Job:
     return replace(job, model=model, optimizer=torch.optim.AdamW(trained, job.optimizer.defaults["lr"], fused=True))
 
 
-class Ddp:
-    """DistributedDataParallel with gradients as views of its buckets, and no broadcast of buffers."""
-
-    def __init__(self, job: Job, bucket_mb: float) -> None:
-        self.job = job
-        self.model = DistributedDataParallel(
-            job.model,
-            bucket_cap_mb=bucket_mb,
-            gradient_as_bucket_view=True,
-            forward_sync_buffers=False,
-            init_sync=False,
-        )
-
-    def warm_up(self, batch: Batch) -> None:
-        """Let the optimizer make its state, and DDP its final buckets, which it does in its second forward."""
-        small = {name: each[:1] for name, each in batch.items()}
-        self.step(small)
-        with self.model.no_sync():
-            self.job.loss(self.model, small)
-
-    def step(self, batch: Batch) -> None:
-        """Train a whole batch."""
-        self.job.loss(self.model, batch).backward()
-        torch.nn.utils.clip_grad_norm_(self.model.parameters(), self.job.clip_grad_norm)
-        self.job.optimizer.step()
-        self.job.optimizer.zero_grad()
+def warm_ddp(job: Job, bucket_mb: float, batch: Batch) -> DdpLoop:
+    """Return tuned DDP whose optimizer has its state, and which has made its final buckets in its second forward."""
+    ddp = DdpLoop(job, "tuned", bucket_mb=bucket_mb)
+    small = {name: field[:1] for name, field in batch.items()}
+    ddp.step(small)
+    with ddp.model.no_sync():
+        job.loss(ddp.model, small)
+    return ddp
 
 
-def best_ddp(job: Job, batch: Batch, sizes: Sequence[float]) -> tuple[Ddp, dict[str, Any]]:
+def best_ddp(job: Job, batch: Batch, sizes: Sequence[float]) -> tuple[DdpLoop, dict[str, Any]]:
     """Time a step with each bucket size; return the fastest DDP, warmed up, and a record of the trial."""
     total = sum(each.nbytes for each in job.model.parameters() if each.requires_grad) / 2**20
     sizes = [size for smaller, size in pairwise([0, *sorted(sizes)]) if smaller < total]
     best, seconds = None, {}
     for size in sizes:
-        ddp = Ddp(fresh(job), size)
-        ddp.warm_up(batch)
+        ddp = warm_ddp(fresh(job), size, batch)
         if best is None and len(sizes) > 1:
             ddp.step(batch)  # fills the allocator's pool
         seconds[size] = elapsed(timed(ddp.step, [batch]))

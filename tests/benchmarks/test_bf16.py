@@ -59,7 +59,7 @@ def dtypes(monkeypatch):
     monkeypatch.setattr(images, "RUN_STEPS", 2)
     monkeypatch.setattr(images, "install_pool", lambda: None)
     monkeypatch.setattr(text, "job_and_batches", text_job)
-    monkeypatch.setattr(text, "COUNTS", (2,))
+    monkeypatch.setattr(text, "part_counts", lambda job: (2,))
     monkeypatch.setattr(torch, "compile", lambda model, **_: model)
     monkeypatch.setattr(harness, "call", lambda function, _, **arguments: function(**arguments))
     for script in text, images:

@@ -1,6 +1,7 @@
 """The peers train as the whole batch does, and Wavelet is compared with the fastest."""
 
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -10,17 +11,22 @@ import transformers
 from tests.support import on_gpu
 from tests.support.texts import assert_close, gradients
 from wavelet.jobs.objectives import contrastive_loss
+from wavelet.tools.bench.paired.sorting import contrastive_loss_in_parts, sorted_parts
 
 ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT / "benchmarks"))
 
-from helpers import best_peer, by_hand
+from helpers import best_peer
 from speed.text import run
 
 
 @pytest.mark.parametrize(
     ("family", "divide"),
-    [("bert", run.in_parts("minilm", 3)), ("llama", run.in_parts("lora", 3)), ("llama", by_hand.flattened)],
+    [
+        ("bert", partial(sorted_parts, count=3)),
+        ("llama", partial(sorted_parts, count=3, is_causal=True)),
+        ("llama", run.flattened),
+    ],
     ids=["classifier", "causal", "flattened"],
 )
 def test_the_parts_have_less_padding_and_the_same_gradient(family, divide):
@@ -47,7 +53,7 @@ def test_sorted_parts_give_the_contrastive_gradient_from_fewer_tokens(count):
     contrastive_loss(model, batch).backward()
     wanted, sizes = gradients(model), []
     model.embeddings.word_embeddings.register_forward_pre_hook(lambda _, ids: sizes.append(ids[0].numel()))
-    by_hand.contrastive_loss_in_parts(model, batch, count).backward()
+    contrastive_loss_in_parts(model, batch, count).backward()
     assert_close(gradients(model), wanted)
     assert len(sizes) == count
     assert sum(sizes) < 4 * (7 + 12)

@@ -37,7 +37,7 @@ from wavelet.tools.bench.hosts import INTERFACE, link_sent_bytes
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from helpers import harness
-from helpers.two_ranks import BUCKETS_MB, Batch, Ddp, best_ddp, clock, fresh
+from helpers.two_ranks import BUCKETS_MB, Batch, best_ddp, clock, fresh, warm_ddp
 
 BATCH_SIZE, LEARNING_RATE = 16, 2e-4
 """Two ranks together have a batch of 32, with which this rate trains MiniLM to about 80% in one epoch."""
@@ -121,8 +121,7 @@ def train(case: SyncCase, pretrained: Job, batches: list[Batch], buckets: list[f
     torch.manual_seed(job.seed * harness.NUM_RANKS + dist.get_rank())
     if case.exchange is None:
         trial = best_ddp(pretrained, batches[0], buckets)[1]
-        ddp = Ddp(job, trial["bucket_mb"])
-        ddp.warm_up(batches[0])
+        ddp = warm_ddp(job, trial["bucket_mb"], batches[0])
         job.model.load_state_dict(pretrained.model.state_dict())
         job.optimizer.state.clear()
         result = timed_run(ddp.step, lambda: None, batches) | trial

@@ -17,12 +17,12 @@ import torch
 import torch.distributed as dist
 import torch.multiprocessing as mp
 from torch import Tensor, nn
-from torch.nn.parallel import DistributedDataParallel
 
 import wavelet
 from papers.related.texts import Vectors
 from wavelet.exchange import Strategy
 from wavelet.tools.bench import scripts
+from wavelet.tools.bench.ddp import wrap_in_ddp
 
 NUM_RANKS = 4
 """This is the smallest number for which a ring differs from the mean of all ranks."""
@@ -128,7 +128,7 @@ def train(
 def _ddp_step(
     model: nn.Module, optimizer: torch.optim.Optimizer, loss: Callable[[nn.Module, Vectors], Tensor]
 ) -> Callable[[Vectors], None]:
-    wrapped = DistributedDataParallel(model)
+    wrapped = wrap_in_ddp(model, "defaults")
 
     def step(batch: Vectors) -> None:
         loss(wrapped, batch).backward()

@@ -8,17 +8,20 @@ from dataclasses import asdict
 from functools import partial
 from typing import Any
 
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
+
 from helpers import harness
 from papers.two_hosts import timeline
 from papers.two_hosts.link import AdjustableLink
 from papers.two_hosts.models import training_of
-from papers.two_hosts.systems import compress_to_bf16, groups_for, measure_turn, without_checks
+from papers.two_hosts.systems import Accumulating, groups_for, measure_turn, step_trimmed, without_checks
 from wavelet.devices.allocator import give_back
 from wavelet.planning.simulation.recorder import Recorder
+from wavelet.tools.bench.ddp import DdpLoop
 from wavelet.tools.bench.scripts import gather
 from wavelet.tools.bench.turns import take_turns
 from wavelet.tools.bench.two_ranks.link import all_reduce_seconds
-from wavelet.tools.bench.two_ranks.systems import ENGINE_OPTIONS, NUM_WARM_UP, Ddp, RankSystem, RankTraining, tune
+from wavelet.tools.bench.two_ranks.systems import ENGINE_OPTIONS, NUM_WARM_UP, RankSystem, RankTraining, tune
 from wavelet.tools.cli.advise_ranks import measure_cluster
 
 NUM_DRAWN = 6
@@ -59,13 +62,13 @@ class Experiment:
                 recorder.step(batch)
             return recorder.workload().to_json()
 
-    def _calibrate_and_tune(self) -> Ddp:
+    def _calibrate_and_tune(self) -> DdpLoop:
         """Find the limited link's rate, and return the DDP that is fastest there."""
         tuning = tune(self._training, self._link)
         self._rates["limited"] = tuning.bits_per_second
-        sending_seconds = all_reduce_seconds(tuning.ddp.num_bytes)
+        sending_seconds = all_reduce_seconds(tuning.gradient_bytes)
         self.result.update(
-            gradient_bytes=tuning.ddp.num_bytes,
+            gradient_bytes=tuning.gradient_bytes,
             calibration={"plain_seconds": tuning.plain_seconds, "all_reduce_seconds": sending_seconds},
             bucket_mb=tuning.bucket_mb,
             bucket_trial_seconds=tuning.trial_seconds,
@@ -78,12 +81,12 @@ class Experiment:
         engines = {name: self._warmed_up(name) for name in names if name != "ddp-bf16"}
         systems = {"ddp": RankSystem(self._ddp.step), **engines}
         if "ddp-bf16" in names:
-            compressing = Ddp(self._training, self.result["bucket_mb"], compress_to_bf16)
-            systems["ddp-bf16"] = RankSystem(compressing.warm_up(self._training.batches).step)
+            compressing = self._training.warm_ddp(self.result["bucket_mb"], bf16_compress_hook)
+            systems["ddp-bf16"] = RankSystem(compressing.step)
         if "default" in names and self._training.has_padding:
-            systems["ddp-trimmed"] = RankSystem(self._ddp.step_trimmed)
+            systems["ddp-trimmed"] = RankSystem(partial(step_trimmed, self._ddp))
         if "default-2" in names:
-            systems["ddp-2"] = RankSystem(self._ddp.step_accumulating)
+            systems["ddp-2"] = RankSystem(Accumulating(self._ddp).step)
         if "computing" in names:
             systems["plain"] = RankSystem(self._ddp.step_alone)
         turns = {name: partial(measure_turn, system) for name, system in systems.items()}

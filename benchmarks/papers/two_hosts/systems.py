@@ -1,16 +1,19 @@
-"""What this benchmark adds to the systems of the waves' demo: turns without checks, and groups that fit into memory."""
+"""What this benchmark adds to the systems of the waves' demo: variants of DDP, turns without checks, and groups."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from typing import Any
 
-from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
-
+from wavelet.tools.bench.ddp import DdpLoop
 from wavelet.tools.bench.hosts import INTERFACE, link_sent_bytes
+from wavelet.tools.bench.paired.sorting import sorted_parts
 from wavelet.tools.bench.scripts import gather
 from wavelet.tools.bench.two_ranks.systems import RankSystem
 
+NUM_TRIMMED = 4
+"""The microbatches of a DDP loop that trims its padding. More of them would be too small for fast products."""
 MAX_TRIES = 4
 """Of a turn. Checks come at growing distances, so they do not fall into so many turns in a row."""
 BYTES_FOR_COPIES = 8.2e9
@@ -70,6 +73,27 @@ def measure_turn(system: RankSystem, batches: Sequence[Any]) -> dict[str, Any]:
     return without_checks(system, measure)
 
 
-def compress_to_bf16(group, bucket):  # noqa: ANN001, ANN201 (DDP rejects annotations that are strings)
-    """Call torch's own hook. DDP refuses that by its name unless NCCL is present, although gloo sums bfloat16 too."""
-    return bf16_compress_hook(group, bucket)
+def step_trimmed(ddp: DdpLoop, batch: Any) -> None:
+    """Sort the texts by length and accumulate trimmed microbatches. The last and longest hides the all-reduce."""
+    parts = sorted_parts(batch, NUM_TRIMMED)
+    for number, (part, share) in enumerate(parts, start=1):
+        with nullcontext() if number == len(parts) else ddp.model.no_sync():
+            (ddp.job.loss(ddp.model, part) * share).backward()
+    ddp.job.optimizer.step()
+    ddp.job.optimizer.zero_grad()
+
+
+class Accumulating:
+    """Lets a DDP exchange and update at every second batch. It shares the model, since a copy might not fit."""
+
+    def __init__(self, ddp: DdpLoop) -> None:
+        self._ddp = ddp
+        self._has_gradient = False
+
+    def step(self, batch: Any) -> None:
+        if self._has_gradient:
+            self._ddp.step(batch)
+        else:
+            with self._ddp.model.no_sync():
+                self._ddp.job.loss(self._ddp.model, batch).backward()
+        self._has_gradient = not self._has_gradient

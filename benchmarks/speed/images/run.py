@@ -18,7 +18,7 @@ import argparse
 import itertools
 import sys
 from collections.abc import Iterable
-from contextlib import ExitStack
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -29,51 +29,49 @@ import transformers
 
 import wavelet
 from wavelet.devices.allocator import install_pool
-from wavelet.devices.device import autocasting
 from wavelet.tools.bench.bf16 import is_bf16_fast
-from wavelet.tools.bench.paired.task import RUN_STEPS
+from wavelet.tools.bench.ddp import wrap_in_ddp
+from wavelet.tools.bench.paired.building import build_loop
+from wavelet.tools.bench.paired.named_loops import LOOPS, RUN_STEPS
 from wavelet.tools.bench.scripts import print_markdown, spread
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
-from helpers.best_peer import AS_WRITTEN, AUTOCAST, DEFAULT, Systems, autocast_of, over, print_tables, summary_of
+from helpers.best_peer import (
+    AS_WRITTEN,
+    AUTOCAST,
+    COMMON_LOOPS,
+    DEFAULT,
+    Systems,
+    autocast_of,
+    over,
+    print_tables,
+    summary_of,
+)
 from helpers.harness import for_this_processor, read_cases, run_script, store_case
 from helpers.image_jobs import JOBS, LIGHT, SMALL, Batch, ImageJob, sgd
 from helpers.trainer_sides import TrainerSide, run_sides
 
 TUNED, LAST, COMPILED = "Tuned", "Channels-last", "Compiled"
 PEERS = TUNED, LAST, COMPILED
+LOOP_OF = {
+    **COMMON_LOOPS,
+    TUNED: LOOPS["tuned"],
+    LAST: LOOPS["channels-last"],
+    COMPILED: replace(LOOPS["channels-last"], is_compiled=True),
+}
 OWN_LOOPS = JOBS | SMALL | LIGHT
 RESULTS = Path(__file__).with_name("results.json")
 
 
 def own_loop(side: TrainerSide, job: ImageJob, autocast: torch.dtype | None = None) -> None:
-    model: Any = job.build()
-    layout = torch.channels_last if side.name in (LAST, COMPILED) else torch.contiguous_format
-    model.to(memory_format=layout)
-    optimizer = sgd(model, fused=True if side.name in PEERS else None)
-    if side.name == COMPILED:
-        model = torch.compile(model)
+    model = job.build()
     if dist.is_initialized():
-        model = torch.nn.parallel.DistributedDataParallel(model)
-    with ExitStack() as stack:
-        engine = None
-        if side.in_waves:
-            engine = stack.enter_context(wavelet.Wavelet(model, optimizer, job.loss, autocast=autocast))
-        run = job.batches(side.steps, seed=dist.get_rank()) if dist.is_initialized() else job.batches(RUN_STEPS)
-        batches = list(itertools.islice(run, side.steps))
-        side.wait()
-        for batch in batches:
-            if engine is not None:
-                side.stepped(engine.step(batch).loss, engine, rest_of_run=run)
-                continue
-            pixels = batch["pixel_values"].contiguous(memory_format=layout)
-            with autocasting(pixels.device, autocast):
-                loss = job.loss(model, {**batch, "pixel_values": pixels})
-            loss.backward()
-            optimizer.step()
-            optimizer.zero_grad()
-            side.stepped(loss.item(), None)
+        model, run = wrap_in_ddp(model, "defaults"), job.batches(side.steps, seed=dist.get_rank())
+    else:
+        run = job.batches(RUN_STEPS)
+    training = wavelet.Job(model, sgd(model), job.loss, [], samples_per_batch=job.batch_size, autocast=autocast)
+    side.run(build_loop(LOOP_OF[side.name], training), run)
 
 
 def ddp(side: TrainerSide, job: ImageJob) -> None:

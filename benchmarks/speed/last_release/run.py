@@ -32,6 +32,7 @@ import wavelet
 from wavelet.jobs import FineTuning, load, suite
 from wavelet.jobs.loops import WavesLoop
 from wavelet.tools.bench.bf16 import in_bf16
+from wavelet.tools.bench.paired.named_loops import RUN_STEPS
 from wavelet.tools.bench.scripts import print_markdown, spread
 from wavelet.tools.bench.turns import speedups
 
@@ -42,7 +43,6 @@ from helpers.harness import read_cases, run_script, store_case
 from helpers.trainer_cases import CASES
 from helpers.trainer_sides import TrainerSide, run_sides
 
-RUN_STEPS = 300
 FIRST_STEPS = 2
 TRAINERS = "trainer", "sft-lora", "dpo"
 IMAGE_JOBS = image_jobs.JOBS | image_jobs.SMALL | image_jobs.LIGHT | image_jobs.WITH_VIEWS

@@ -14,112 +14,84 @@ from __future__ import annotations
 
 import argparse
 import itertools
-import math
 import os
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
+import transformers
 
 import wavelet
 from wavelet.devices.allocator import install_pool
-from wavelet.devices.device import autocasting
 from wavelet.jobs import FineTuning, Job, load, suite
-from wavelet.jobs.loops import WavesLoop
+from wavelet.jobs.objectives import Batch
 from wavelet.tools.bench.bf16 import in_bf16, is_bf16_fast
-from wavelet.tools.bench.paired.task import RUN_STEPS
-from wavelet.tools.bench.turns import take_turns
+from wavelet.tools.bench.paired.building import NUM_TRIAL_BATCHES, build_loop, choose_num_parts
+from wavelet.tools.bench.paired.named_loops import LOOPS, RUN_STEPS
+from wavelet.tools.bench.paired.sorting import Parts, PartsLoop, part_counts, whole
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
-from helpers import by_hand, harness
-from helpers.best_peer import AS_WRITTEN, AUTOCAST, DEFAULT, Systems, autocast_of, print_tables, summary_of
+from helpers import harness
+from helpers.best_peer import (
+    AS_WRITTEN,
+    AUTOCAST,
+    COMMON_LOOPS,
+    DEFAULT,
+    Systems,
+    autocast_of,
+    print_tables,
+    summary_of,
+)
 from helpers.large_lora import large_lora_job
 from helpers.trainer_sides import TrainerSide, run_sides
 
 SORTED, COMPILED, FLATTENED = "Sorted", "Compiled", "Flattened"
 PEERS = SORTED, COMPILED, FLATTENED
+LOOP_OF = {**COMMON_LOOPS, SORTED: LOOPS["sorted"], COMPILED: LOOPS["compiled"], FLATTENED: LOOPS["tuned"]}
 LARGE_LORA = "lora-0.5b"
 CAUSAL = "distilgpt2", "completion", "document-lm", "lora", "chat", LARGE_LORA
 CONTRASTIVE = "contrastive", "retrieval"
 CLASSIFIERS = "minilm", "multilingual", "distilbert", "distilbert-unpadded", "documents"
 CASES = *CLASSIFIERS, "masked", *CONTRASTIVE, *CAUSAL, "preference"
-COUNTS = 1, 2, 3, 4, 8
-"""Of the parts of a sorted batch. One part is the tuned loop."""
 OTHER_COUNTS = {
-    **dict.fromkeys(CONTRASTIVE, (2, 4, 6, 8)),  # one part would pad the shorter side to the longer
     LARGE_LORA: (1, 2, 4),  # it has four samples
     "distilbert-unpadded": (1,),  # it has no padding
     **dict.fromkeys(("preference", "document-lm", "chat"), (1, 2)),  # they have two samples
 }
-ROUNDS_FOR_COUNT = 3
+"""The numbers of parts to try, for the cases that need fewer than `part_counts`."""
 FIRST_STEPS = 2
 RESULTS = Path(__file__).with_name("results.json")
 
-Divide = Callable[[by_hand.Batch], by_hand.Parts]
 
-
-def job_and_batches(case: str, data: Path | str, *, is_tuned: bool) -> tuple[Job, Iterator[by_hand.Batch]]:
+def job_and_batches(case: str, data: Path | str, *, is_tuned: bool) -> tuple[Job, Iterator[Batch]]:
     torch.set_flush_denormal(True)
     if is_tuned:
         install_pool()
     job = large_lora_job(str(data)) if case == LARGE_LORA else load(case, seed=0, fine_tuning=FineTuning(str(data)))
-    job.optimizer.param_groups[0]["fused"] = is_tuned or None
     return job, itertools.islice(wavelet.LoaderPosition(job.loader), RUN_STEPS)
 
 
-def in_parts(case: str, count: int) -> Divide:
-    if count == 1 or case in CONTRASTIVE:
-        return by_hand.whole
-    return partial(by_hand.sorted_parts, count=count, is_causal=case in CAUSAL, has_pairs=case == "preference")
-
-
-def with_sorting(job: Job, case: str, count: int) -> Job:
-    """A contrastive loss cannot be accumulated, so it makes the parts itself."""
-    return replace(job, loss=partial(by_hand.contrastive_loss_in_parts, count=count)) if case in CONTRASTIVE else job
-
-
-def step_by_hand(job: Job, model: Any, parts: by_hand.Parts) -> float:
-    total = 0.0
-    for part, share in parts:
-        with autocasting(torch.device("cpu"), job.autocast):
-            loss = share * job.loss(model, part)
-        loss.backward()
-        total += loss.item()
-    torch.nn.utils.clip_grad_norm_(model.parameters(), job.clip_grad_norm)
-    job.optimizer.step()
-    job.optimizer.zero_grad()
-    return total
+def flattened(batch: Batch) -> Parts:
+    """Join the texts of a causal language model into one row, whose position ids keep them apart."""
+    samples = [
+        {name: batch[name][row, is_real].tolist() for name in ("input_ids", "labels")}
+        for row, is_real in enumerate(batch["attention_mask"].bool())
+    ]
+    return whole(transformers.DataCollatorWithFlattening()(samples))
 
 
 def choose_peers(case: str, data: str, bf16: bool) -> dict[str, Any]:
     """The worker that finds the fastest number of parts, and whether the model takes a flattened batch."""
     job, run = job_and_batches(case, data, is_tuned=True)
     job = in_bf16(job) if bf16 else job
-    first, *batches = itertools.islice(run, 1 + ROUNDS_FOR_COUNT)
-
-    def seconds_of(count: int, number: int) -> float:
-        started = time.perf_counter()
-        step_by_hand(with_sorting(job, case, count), job.model, in_parts(case, count)(batches[number]))
-        return time.perf_counter() - started
-
-    @torch.no_grad()
-    def has_same_loss(peer: Job, divide: Divide) -> bool:
-        """Compare without autocast, whose rounding would hide a wrong part."""
-        model = job.model.eval()
-        loss = sum(share * peer.loss(model, part) for part, share in divide(first))
-        return math.isclose(loss, job.loss(model, first), rel_tol=1e-4)
-
-    step_by_hand(job, job.model, by_hand.whole(first))
-    seconds = take_turns(OTHER_COUNTS.get(case, COUNTS), ROUNDS_FOR_COUNT, seconds_of)
-    count = min(seconds, key=lambda count: sum(seconds[count]))
-    assert has_same_loss(with_sorting(job, case, count), in_parts(case, count))
-    return {"parts": count, "seconds": seconds, "flattens": case in CAUSAL and has_same_loss(job, by_hand.flattened)}
+    batches = list(itertools.islice(run, 1 + NUM_TRIAL_BATCHES))
+    count, seconds = choose_num_parts(job, OTHER_COUNTS.get(case) or part_counts(job), batches)
+    flattens = case in CAUSAL and PartsLoop(job, flattened).has_loss_of(job, batches[0])
+    return {"parts": count, "seconds": seconds, "flattens": flattens}
 
 
 def train(side: dict[str, Any], case: str, count: int, bf16: bool) -> None:
@@ -127,18 +99,9 @@ def train(side: dict[str, Any], case: str, count: int, bf16: bool) -> None:
     turns = TrainerSide.begin(side)
     job, run = job_and_batches(case, turns.data, is_tuned=turns.name in PEERS)
     job = replace(job, autocast=autocast_of(turns.name, bf16=bf16))
-    batches = list(itertools.islice(run, turns.steps))
-    if turns.name == SORTED:
-        job = with_sorting(job, case, count)
-    loop = WavesLoop(job) if turns.in_waves else None
-    model = torch.compile(job.model, dynamic=True) if turns.name == COMPILED else job.model
-    divide = {SORTED: in_parts(case, count), FLATTENED: by_hand.flattened}.get(turns.name, by_hand.whole)
-    turns.wait()
-    for batch in batches:
-        if loop is None:
-            turns.stepped(step_by_hand(job, model, divide(batch)), None)
-        else:
-            turns.stepped(loop.step(batch)(), loop.engine, rest_of_run=run)
+    loop = build_loop(LOOP_OF[turns.name], job, num_parts=count, dynamic=True)
+    # The flattened loop keeps the optimizer that the tuned one has fused.
+    turns.run(PartsLoop(job, flattened) if turns.name == FLATTENED else loop, run)
 
 
 def measure(case: str, data: Path, rounds: int) -> dict[str, Any]:

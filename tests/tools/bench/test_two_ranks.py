@@ -18,7 +18,7 @@ from torch import nn
 from tests.exchange.ranks import run as run_ranks
 from wavelet.tools.bench.two_ranks import demo
 from wavelet.tools.bench.two_ranks.emulated_link import EmulatedLink
-from wavelet.tools.bench.two_ranks.systems import NUM_FILLING, NUM_WARM_UP, Ddp, RankSystem, RankTraining
+from wavelet.tools.bench.two_ranks.systems import NUM_FILLING, NUM_WARM_UP, RankSystem, RankTraining
 from wavelet.tools.bench.two_ranks.timeline import Timeline, draw
 from wavelet.tools.cli import bench_waves
 from wavelet.tools.cli.app import run
@@ -95,7 +95,7 @@ def delayed_shares(rank, size):
     with link.installed():
         for name in demo.TITLES:
             if name == "ddp":
-                system = RankSystem(Ddp(training, 5, link.ddp_hook).step)
+                system = RankSystem(training.ddp(5, link.ddp_hook).step)
             else:
                 system = RankSystem.of_engine(name, training)
             system.turn([], training.batches[:NUM_WARM_UP])

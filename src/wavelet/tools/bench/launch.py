@@ -1,6 +1,6 @@
 """Starts a benchmark's worker processes and talks to them. Both ends of the protocol are here.
 
-A worker reads its task as one line of JSON on standard input, and writes events as lines of JSON on standard output.
+A worker reads a pickled call from one line of standard input, and writes events as lines of JSON on standard output.
 After `pause` it waits for a line, which starts its next turn. Its last event is ``result`` or ``failed``.
 """
 
@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import pickle
 import queue
 import subprocess
 import sys
@@ -49,14 +50,12 @@ class Launch:
     """How to start one worker.
 
     Args:
-        module: The module to run with ``python -m``. Its ``main`` must call `serve`.
-        task: The worker's task. It is sent as JSON, with paths as strings.
+        work: What the worker calls. It is pickled, and returns the fields of the event ``result``.
         environment: All environment variables of the process.
         host: The simulated host to run on, or None.
     """
 
-    module: str
-    task: Mapping[str, Any]
+    work: Callable[[], Event]
     environment: Mapping[str, str] = field(repr=False)
     host: Host | None = None
 
@@ -149,8 +148,8 @@ class _Process:
     """A running worker. A thread puts its events into the inbox, and ``end`` when it has closed its output."""
 
     def __init__(self, launch: Launch, rank: int, inbox: _Inbox) -> None:
-        command, host = [sys.executable, "-m", launch.module], launch.host
-        task = json.dumps(launch.task, default=os.fspath)
+        command, host = [sys.executable, "-m", "wavelet.tools.bench.worker"], launch.host
+        call = pickle.dumps(launch.work).hex()
         self._errors: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115
         self._process = subprocess.Popen(
             host.command(command) if host else command,
@@ -160,7 +159,7 @@ class _Process:
             env={**launch.environment, "PYTHONSAFEPATH": "1", **(host.environment() if host else {})},
             encoding="utf-8",
         )
-        self.write(task)
+        self.write(call)
         threading.Thread(target=self._listen, args=(rank, inbox), daemon=True).start()
 
     def write(self, line: str) -> None:
@@ -198,14 +197,15 @@ class _Process:
         inbox.put((rank, {"event": "end"}))
 
 
-def serve(work: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
-    """In a worker, call `work` with the task, and send what it returns or raises."""
+def serve() -> None:
+    """In a worker, make the call that is on standard input, and send what it returns or raises."""
     global _events
     # What the job prints must not mix with the events, so standard output becomes standard error.
     _events = os.fdopen(os.dup(1), "w", encoding="utf-8")
     os.dup2(2, 1)
     try:
-        send("result", **work(json.loads(sys.stdin.readline())))
+        work = pickle.loads(bytes.fromhex(sys.stdin.readline()))
+        send("result", **work())
     except (KeyboardInterrupt, BrokenPipeError):
         os._exit(130)
     except Exception as error:

@@ -16,11 +16,10 @@ from statistics import fmean, median
 from wavelet.devices.allocator import VARIABLE, environment
 from wavelet.jobs import FineTuning
 from wavelet.tools.bench.hosts import Host, cores_of
-from wavelet.tools.bench.launch import Event, RunFailed, Workers
+from wavelet.tools.bench.launch import Event, Launch, RunFailed, Workers
 from wavelet.tools.bench.system_run import NUM_SEEDS, Spec, run_system
 from wavelet.tools.bench.systems import System, round_up
 from wavelet.tools.bench.turns import take_turns
-from wavelet.tools.bench.worker import launch_of
 
 # A callback for a worker's progress events, which are dictionaries such as {"event": "progress", "done": 5, ...}.
 Hear = Callable[[Event], None]
@@ -269,7 +268,9 @@ def run_side_by_side(
 
     ``variables`` are the environment variables of the workers.
     """
-    launches = [launch_of(run_system, spec, variables, hosts[spec.rank] if hosts else None) for spec in specs]
+    launches = [
+        Launch(functools.partial(run_system, spec), variables, hosts[spec.rank] if hosts else None) for spec in specs
+    ]
     with Workers(launches, on_event) as workers:
         workers.receive()
         return workers.turn()

@@ -1,11 +1,10 @@
-"""Runs one rank of a benchmarked system in a worker process, and defines the baseline loops, such as DDP's.
+"""Runs one rank of a benchmarked system in a worker process, and defines the baseline loops with local steps.
 
 The worker sends ``first_step``, pauses at ``ready`` after the warm-up, and sends ``progress`` during the timed batches.
 """
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import os
 import time
@@ -18,7 +17,6 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch.nn.parallel import DistributedDataParallel
 
 from wavelet import exchange
 from wavelet.devices.allocator import install_from_environment
@@ -26,6 +24,7 @@ from wavelet.jobs import Job, set_seeds
 from wavelet.jobs.loops import Loop, PlainLoop, ReadLoss, WavesLoop, drive
 from wavelet.jobs.position import LoaderPosition
 from wavelet.tools.bench.bf16 import in_bf16
+from wavelet.tools.bench.ddp import DdpLoop, wrap_in_ddp
 from wavelet.tools.bench.hosts import link_sent_bytes
 from wavelet.tools.bench.launch import pause, send
 from wavelet.tools.bench.systems import System
@@ -137,7 +136,10 @@ def _build(spec: Spec) -> tuple[Job, Loop]:
     if system.processes > 1:  # ranks that draw alike would train on neighbouring samples and drop the same activations
         set_seeds((spec.seed + spec.rank) % NUM_SEEDS)
     if system.kind == "ddp":
-        return job, DDPLoop(job, system)
+        from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
+
+        hook = bf16_compress_hook if system.precision == "bf16" else None
+        return job, DdpLoop(job, "bucket views", bucket_mb=system.bucket_mb, hook=hook, accumulate=system.accumulate)
     if system.kind in ("post-local", "accelerate"):
         return job, (PostLocalLoop if system.kind == "post-local" else AccelerateLoop)(job, system.period)
     if system.kind == "all-reduce":
@@ -159,24 +161,6 @@ def _sent_by_ring(job: Job, system: System) -> float:
     return 2 * (1 - 1 / system.processes) * itemsize * num_gradients(job) * system.exchanges
 
 
-class DDPLoop(PlainLoop):
-    """The plain loop under DDP, configured by `system`. With accumulation, only an update's last batch synchronizes."""
-
-    def __init__(self, job: Job, system: System) -> None:
-        from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
-
-        model = DistributedDataParallel(job.model, bucket_cap_mb=system.bucket_mb, gradient_as_bucket_view=True)
-        if system.precision == "bf16":
-            # Without NCCL, DDP refuses this hook by its name, which the lambda hides. Gloo can sum bfloat16 too.
-            model.register_comm_hook(None, lambda group, bucket: bf16_compress_hook(group, bucket))  # noqa: PLW0108
-        super().__init__(job, model=model, accumulate=system.accumulate)
-
-    def step(self, batch: Any) -> ReadLoss:
-        last = self._pending + 1 == self._accumulate
-        with contextlib.nullcontext() if last else self._model.no_sync():
-            return super().step(batch)
-
-
 class PostLocalLoop(PlainLoop):
     """PyTorch's post-local SGD, with local steps from the start. On exit, the ranks average their weights."""
 
@@ -185,7 +169,7 @@ class PostLocalLoop(PlainLoop):
         from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
         from torch.distributed.optim import PostLocalSGDOptimizer
 
-        model = DistributedDataParallel(job.model, gradient_as_bucket_view=True)
+        model = wrap_in_ddp(job.model, "bucket views")
         state = PostLocalSGDState(None, None, start_localSGD_iter=0, post_local_gradient_allreduce=False)
         model.register_comm_hook(state, post_localSGD_hook)
         # Torch averages at the first step after the warm-up. This makes that a period's last step, as in other systems.

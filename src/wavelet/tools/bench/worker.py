@@ -1,19 +1,18 @@
-"""The worker of `wavelet bench`: a fresh process that calls one function with its task, and what all tasks share."""
+"""The worker of every benchmark: a fresh process that calls one function with its task, and what all tasks share."""
 
 from __future__ import annotations
 
 import contextlib
 import os
-import pickle
 import sys
+import tempfile
 from collections.abc import Callable, Iterator
 from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from typing import Any
 
 from wavelet import jobs
-from wavelet.tools.bench.hosts import Host
-from wavelet.tools.bench.launch import Event, Launch, serve
+from wavelet.tools.bench.launch import Event, Launch, Workers, serve
 
 
 @dataclass(frozen=True)
@@ -50,17 +49,35 @@ class WorkerTask:
         }
 
 
-def launch_of(run: Callable[[Any], Event], task: object, variables: dict[str, str], host: Host | None = None) -> Launch:
-    """Describe a worker that calls ``run(task)`` with these environment variables.
+def run_on_ranks(work: Callable[[], Event], num_ranks: int, threads: int, device: str = "cpu", **options: Any) -> Event:
+    """Call ``work`` in a worker for each rank, within a process group and with the pool. Return rank 0's result.
 
-    ``host`` is the simulated host in whose network namespace the worker runs, or None for no simulated host.
+    With the device ``"cuda"``, each rank has a GPU of its own as its current device. ``options`` go to `Workers`.
+
+    Raises:
+        RunFailed: A rank has failed.
     """
-    return Launch(__name__, {"call": pickle.dumps(partial(run, task)).hex()}, variables, host)
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
+        run = partial(_run_rank, work, f"{folder}/store", num_ranks, threads, device)
+        with Workers([Launch(partial(run, rank), os.environ) for rank in range(num_ranks)], **options) as workers:
+            found: Event = workers.receive()[0]["found"]
+    return found
 
 
-def main() -> None:
-    """Read from standard input the call that `launch_of` has pickled, and run it."""
-    serve(lambda fields: pickle.loads(bytes.fromhex(fields["call"]))())
+def _run_rank(work: Callable[[], Event], rendezvous: str, ranks: int, threads: int, device: str, rank: int) -> Event:
+    import torch.distributed as dist
+
+    from wavelet.devices.allocator import PoolUnavailable, install_pool
+
+    with contextlib.suppress(PoolUnavailable):  # all systems then have the default allocator, which counts no memory
+        install_pool()
+    device, backend = (f"cuda:{rank}", "cpu:gloo,cuda:nccl") if device == "cuda" else ("cpu", "gloo")
+    set_up_process(device, threads)
+    with process_group(rendezvous, rank, ranks, backend):
+        found = work()
+        if ranks > 1:
+            dist.barrier()
+    return {"found": found}
 
 
 def set_up_process(device: str, threads: int | None) -> None:
@@ -96,6 +113,11 @@ def process_group(rendezvous: str, rank: int, ranks: int, backend: str = "gloo")
     yield
     if ranks > 1:
         dist.destroy_process_group()
+
+
+def main() -> None:
+    """Serve the call of a `Launch`. Running `launch` itself as the main module would make a second copy of it."""
+    serve()
 
 
 if __name__ == "__main__":

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 import typer
 
 from wavelet._utils.text.tables import Table, ratio, show, significant
-from wavelet.tools.bench.paired.task import ENGINE_OPTIONS
+from wavelet.tools.bench.paired.named_loops import LOOPS
 from wavelet.tools.cli.options import (
     BatchSize,
     CommandError,
@@ -229,7 +229,7 @@ def judge(rates: dict[Any, float], schedules: dict[Any, Schedule] | None = None)
         return "plain", 1.0, f"Waves do not pay here: {two}; keep the plain loop."
     one = rates[1] / plain
     if one >= WORTH_IT and rates[2] < WORTH_IT * rates[1]:
-        options = ", ".join(f"{name}={value!r}" for name, value in ENGINE_OPTIONS["one-wave"].items())
+        options = ", ".join(f"{name}={value!r}" for name, value in LOOPS["one-wave"].options.items())
         return 1, one, f"A second wave does not pay here: {two}, one wave {one:.2f} ×; use {options}."
     return 2, gain, f"Use two waves: they train at {gain:.2f} × the speed of the plain loop."
 
@@ -306,7 +306,7 @@ def _systems(job: Job, schedules: dict[Any, Schedule]) -> dict[Any, Any]:
 
     return {
         "plain": partial(plain, "plain"),
-        1: partial(engine, 1, **ENGINE_OPTIONS["one-wave"]),
+        1: partial(engine, 1, **LOOPS["one-wave"].options),
         2: partial(engine, 2),
         "plain-bf16": partial(plain, "plain-bf16"),
         "default-bf16": partial(engine, "default-bf16"),

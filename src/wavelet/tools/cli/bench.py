@@ -15,7 +15,8 @@ import typer
 from wavelet._utils.text.quantities import bits_per_second
 from wavelet.jobs.catalogue import SUITES
 from wavelet.tools.bench.hosts import why_not
-from wavelet.tools.bench.paired.task import BF16_ROWS, ROWS, PairedTask
+from wavelet.tools.bench.paired.named_loops import BF16_LOOPS, LOOPS
+from wavelet.tools.bench.paired.task import PairedTask
 from wavelet.tools.bench.systems import choose_strategies, period_of
 from wavelet.tools.cli.options import (
     FINE_TUNING,
@@ -57,7 +58,7 @@ def bench(
         typer.Argument(metavar="JOB…", help="Jobs, job files or models; 'pretrained' and 'long' are suites."),
     ] = None,
     *,
-    rows: Annotated[str | None, _paired_option(help=f"Systems to compare: all, or some of {', '.join(ROWS)}.")] = None,
+    rows: Annotated[str | None, _paired_option(help=f"Systems to compare: all, or some of {', '.join(LOOPS)}.")] = None,
     against: Annotated[
         str | None, _separate_option(help="Baselines: plain or plain,ddp.", show_default="plain,ddp")
     ] = None,
@@ -196,10 +197,10 @@ def _rows(text: str | None, compile: bool | None, device: str, *, demo: bool) ->
     from wavelet.tools.bench.bf16 import is_bf16_fast
 
     if text and text != "all":
-        rows = names_in("--rows", text, list(ROWS))
+        rows = names_in("--rows", text, list(LOOPS))
     else:
-        usual = _DEMO_ROWS if demo and not text else ROWS
-        rows = [row for row in usual if row not in BF16_ROWS or is_bf16_fast(device)]
+        usual = _DEMO_ROWS if demo and not text else LOOPS
+        rows = [row for row in usual if row not in BF16_LOOPS or is_bf16_fast(device)]
     return rows if compile is None else [row for row in rows if row != "compiled"] + ["compiled"] * compile
 
 

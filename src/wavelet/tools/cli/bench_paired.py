@@ -5,16 +5,16 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Sequence
-from typing import Any
 
 from wavelet._utils.text.tables import Table, mebibytes, ratio, show, significant
 from wavelet.jobs import load, names, suite
 from wavelet.jobs.pretrained import ModelUnavailable
 from wavelet.tools.bench.bf16 import BF16_CAVEAT
 from wavelet.tools.bench.launch import Event, RunFailed
+from wavelet.tools.bench.paired.named_loops import BF16_LOOPS, LOOPS, RUN_STEPS
 from wavelet.tools.bench.paired.rounds import compare
-from wavelet.tools.bench.paired.summary import means, summarize
-from wavelet.tools.bench.paired.task import BF16_ROWS, ROWS, RUN_STEPS, PairedTask
+from wavelet.tools.bench.paired.summary import GAINS, JobMeans, JobSummary, SpeedRatio, means, summarize
+from wavelet.tools.bench.paired.task import PairedTask
 from wavelet.tools.bench.provenance import bench_header
 from wavelet.tools.cli.options import FINE_TUNING, load_job, refusing
 from wavelet.tools.report.outputfile import JsonFile
@@ -25,15 +25,8 @@ _STANDARD_ERRORS = 1.96
 """The half-width of a 95% confidence interval, in standard errors."""
 _ON_SAME_STEPS = {"written", "one-wave", "default", "written-bf16", "default-bf16"}
 """The rows whose training losses compare. The others take further steps, as to find their fastest thread count."""
-_GAINS = {
-    "tuning": "Gain from tuning",
-    "skipping": "Gain from skipping and the rest of the fast path",
-    "second_wave": "Gain from the second wave",
-    "over_tuned": "Wavelet over the tuned loop",
-    "over_compiled": "Wavelet over the compiled loop",
-    "over_tuned_bf16": "Wavelet in float32 over the tuned loop in bf16",
-    "bf16_over_tuned_bf16": "Wavelet in bf16 over the tuned loop in bf16",
-}
+_MAY_FAIL = {"compiled", "sorted", "channels-last"}
+"""A sound job need not compile, divide into parts or run in another layout, so these failures only get a line."""
 
 
 def demo_job(comparison: str) -> str:
@@ -74,22 +67,22 @@ def bench_paired(tasks: Sequence[PairedTask], rows: Sequence[str], target: JsonF
         else:
             load_job(task.job, seed=task.seed, batch_size=task.batch_size)
     header = bench_header()
-    finished: list[dict[str, Any]] = []
+    finished: list[JobSummary] = []
     for task in tasks:
         with measuring(task.job, task.rounds * len({"written", *rows})) as bar:
             finished.append(summarize(compare(task, rows, functools.partial(_advance, bar, task, {}))))
         if target:
             target.write({**header, "paired": finished, "means": means(finished)})
         show_job(finished[-1])
-        if task.evaluate or BF16_ROWS.keys() & _ON_SAME_STEPS & finished[-1]["rows"].keys():
+        if task.evaluate or BF16_LOOPS & _ON_SAME_STEPS & finished[-1]["rows"].keys():
             show_losses(finished[-1])
     show_means(means(finished))
     for job in finished:
         # A job that fails under autocast without Wavelet, as by calling ``numpy()``, still has its float32 results.
-        optional = ("compiled", *(BF16_ROWS if "written-bf16" in job["failures"] else ()))
+        optional = _MAY_FAIL | BF16_LOOPS if "written-bf16" in job["failures"] else _MAY_FAIL
         for row, failure in job["failures"].items():
             if row not in optional:
-                raise RunFailed(f"{ROWS[row]}: {failure['reason']}", failure["details"])
+                raise RunFailed(f"{LOOPS[row].title}: {failure['reason']}", failure["details"])
 
 
 def _advance(bar: Bar, task: PairedTask, done: dict[str, int], row: str, event: Event) -> None:
@@ -97,12 +90,12 @@ def _advance(bar: Bar, task: PairedTask, done: dict[str, int], row: str, event: 
     if event["event"] == "round":
         done[row] = min(task.rounds, done.get(row, 0) + 1)
         note = f"loss {significant(event['training_loss'])}"
-    bar.update(sum(done.values()), note, f"{task.job}: {ROWS[row]}")
+    bar.update(sum(done.values()), note, f"{task.job}: {LOOPS[row].title}")
     if task.evaluate and not bar.is_visible and event["event"] == "round":  # the demo, in a log or notebook
-        bar.say(f"{ROWS[row]}: round {done[row]} of {task.rounds}, {note}")
+        bar.say(f"{LOOPS[row].title}: round {done[row]} of {task.rounds}, {note}")
 
 
-def show_job(job: dict[str, Any]) -> None:
+def show_job(job: JobSummary) -> None:
     """Print one job's table of speed and memory, followed by its failures, gains and schedule."""
     rows = job["rows"]
     columns = ("per s", "speed", "low–high", "MiB", "memory", "limit")
@@ -111,19 +104,19 @@ def show_job(job: dict[str, Any]) -> None:
     for name, row in rows.items():
         speed = significant(row["samples_per_second"], 3), ratio(row["ratio"]), _range(row)
         memory = mebibytes(row["peak_resident_bytes"]), ratio(row["memory_ratio"])
-        table.row(ROWS[name], *speed, *memory, _percent(row["of_limit"]))
+        table.row(LOOPS[name].title, *speed, *memory, _percent(row["of_limit"]))
     show(table)
     print("per s: samples. speed and memory (peak resident): over the loop as written.")
     if rows["written"]["of_limit"]:
         print(f"limit: useful FLOPs over the {job['matmul_flops_per_second'] / 1e9:.0f} GFLOP/s of a matrix product.")
     if "grouped" in rows:
         print("* Other batches, grouped by length: compared by total time, not round by round.")
-    if BF16_ROWS.keys() & rows.keys():
+    if BF16_LOOPS & rows.keys():
         print(BF16_CAVEAT)
     for name, failure in job["failures"].items():
-        print(f"{ROWS[name]} fails: {failure['reason']}")
-    for name, title in _GAINS.items():
-        if gain := job["gains"].get(name):
+        print(f"{LOOPS[name].title} fails: {failure['reason']}")
+    for name, gain in job["gains"].items():
+        if title := GAINS[name].title:
             print(f"{title}: {gain['ratio']:.2f} × ({_range(gain)})")
     if default := rows.get("default"):
         print(f"Schedule: {default['schedule']}")
@@ -133,7 +126,7 @@ def show_job(job: dict[str, Any]) -> None:
     print(flush=True)
 
 
-def show_losses(job: dict[str, Any]) -> None:
+def show_losses(job: JobSummary) -> None:
     """Print each system's training losses and, if they were measured, its validation loss and accuracy."""
     written = job["rows"]["written"]
     is_evaluated = written["validation_samples"] is not None
@@ -142,11 +135,13 @@ def show_losses(job: dict[str, Any]) -> None:
     for name, row in job["rows"].items():
         losses = significant(row["first_loss"], 3), significant(row["last_loss"], 3)
         if is_evaluated:
-            table.row(ROWS[name], *losses, significant(row["validation_loss"], 3), _percent(row["validation_accuracy"]))
+            table.row(
+                LOOPS[name].title, *losses, significant(row["validation_loss"], 3), _percent(row["validation_accuracy"])
+            )
         elif name in _ON_SAME_STEPS:
-            table.row(ROWS[name], *losses)
+            table.row(LOOPS[name].title, *losses)
     show(table)
-    if written["validation_accuracy"] is not None:
+    if written["validation_accuracy"] is not None and written["validation_samples"] is not None:
         print(describe_chance(written["validation_accuracy"], written["validation_samples"]))
 
 
@@ -168,21 +163,21 @@ def _wilson_interval(share: float, num_samples: int) -> tuple[float, float]:
     return center - margin, center + margin
 
 
-def show_means(means: dict[str, Any]) -> None:
+def show_means(means: JobMeans) -> None:
     """Print the geometric means, if there are several jobs."""
     if len(means["jobs"]) < 2:
         return
     columns = ("speed", "memory", "limit")
     table = Table(f"Geometric means over {', '.join(means['jobs'])}", ("system", *columns), numbers=columns)
     for name, row in means["rows"].items():
-        table.row(ROWS[name], ratio(row["ratio"]), ratio(row["memory_ratio"]), _percent(row["of_limit"]))
+        table.row(LOOPS[name].title, ratio(row["ratio"]), ratio(row["memory_ratio"]), _percent(row["of_limit"]))
     show(table)
-    for name, title in _GAINS.items():
-        if gain := means["gains"].get(name):
+    for name, gain in means["gains"].items():
+        if title := GAINS[name].title:
             print(f"{title}: {gain['ratio']:.2f} ×")
 
 
-def _range(spread: dict[str, Any]) -> str:
+def _range(spread: SpeedRatio) -> str:
     return "–" if spread["lowest"] is None else f"{spread['lowest']:.2f}–{spread['highest']:.2f}"
 
 

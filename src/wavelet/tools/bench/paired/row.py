@@ -9,7 +9,6 @@ import gc
 import itertools
 import time
 from collections.abc import Sequence
-from dataclasses import replace
 from statistics import fmean
 from typing import Any
 
@@ -22,12 +21,15 @@ from wavelet.devices import move, num_samples, tensors_in
 from wavelet.devices.allocator import allocator_in_use, install_from_environment
 from wavelet.engine.synchronous.runtime import SynchronousRuntime
 from wavelet.jobs import Job
-from wavelet.jobs.loops import Loop, PlainLoop, WavesLoop
+from wavelet.jobs.loops import Loop, WavesLoop
 from wavelet.jobs.position import LoaderPosition
 from wavelet.jobs.pretrained import PretrainedJob
 from wavelet.tools.bench.bf16 import in_bf16, is_in_float32
 from wavelet.tools.bench.launch import pause
-from wavelet.tools.bench.paired.task import BF16_ROWS, ENGINE_OPTIONS, RUN_STEPS, TUNED, PairedTask
+from wavelet.tools.bench.paired.building import NUM_TRIAL_BATCHES, build_loop, choose_num_parts
+from wavelet.tools.bench.paired.named_loops import LOOPS, RUN_STEPS, NamedLoop
+from wavelet.tools.bench.paired.sorting import can_sort, part_counts
+from wavelet.tools.bench.paired.task import PairedTask, RoundReport, RowTotals
 from wavelet.tools.bench.worker import set_up_process
 from wavelet.tools.report.machine import available_cores, peak_resident_bytes
 from wavelet.tools.report.meters import seconds_of
@@ -37,30 +39,30 @@ _GROUPING_WINDOW = 50
 
 
 def run_row(task: PairedTask) -> dict[str, Any]:
-    """Train one system for ``task.rounds`` rounds of ``task.steps`` batches, and return the totals of the run.
+    """Train the loop ``task.row`` for ``task.rounds`` rounds of ``task.steps`` batches.
 
-    ``task.row`` names the system: ``written`` for the plain loop as written, one of the `TUNED` plain loops, or a key
-    of `ENGINE_OPTIONS` for Wavelet, or of `BF16_ROWS`. The worker reports to the benchmark's main process and waits for
-    its next turn after the warm-up (the event ``ready``) and after each round (the event ``round``).
+    The worker reports to the benchmark's main process and waits for its next turn after the warm-up (the event
+    ``ready``) and after each round (the event ``round``). It returns the `RowTotals`, and the batches' `useful_flops`.
     """
-    is_bf16 = task.row in BF16_ROWS
-    task = replace(task, row=BF16_ROWS.get(task.row, task.row))
-    job = in_bf16(_load(task)) if is_bf16 else _load(task)
+    named = LOOPS[task.row]
+    job = _load(task, named)
     first, *batches = itertools.islice(LoaderPosition(job.loader), 1 + task.rounds * task.steps)
-    padded = isinstance(job, PretrainedJob) and job.tokenizer is not None
-    padded = padded and not all(batch["attention_mask"].all() for batch in batches)
-    if task.row == "grouped":
+    suitable = _suitable_rows(job, batches)
+    if named.technique == "grouped":
         batches = length_grouped(job.loader, len(batches))
+    num_parts = 1
+    if named.technique == "sorted":
+        num_parts, _ = choose_num_parts(job, part_counts(job), [first, *batches[:NUM_TRIAL_BATCHES]])
     largest = max(batches, key=_elements)
-    with _loop(task.row, job, dynamic=len(set(map(_elements, [first, *batches]))) > 1) as loop:
+    dynamic = len(set(map(_elements, [first, *batches]))) > 1
+    with build_loop(named, job, num_parts=num_parts, dynamic=dynamic) as loop:
         warmup_seconds, _ = _timed(loop, [first, largest])
-        if task.row in TUNED and task.threads is None:
+        if named.kind == "tuned" and task.threads is None:
             _choose_threads(loop, min(batches, key=_elements))
-        about_job = {"padded": padded, "is_in_float32": is_in_float32(job)}
-        pause("ready", peak_resident_bytes=peak_resident_bytes(), threads=torch.get_num_threads(), **about_job)
+        pause("ready", peak_resident_bytes=peak_resident_bytes(), threads=torch.get_num_threads(), suitable=suitable)
         in_rounds = 0.0
         for start in range(0, len(batches), task.steps):
-            result = _round(task.row, loop, batches[start : start + task.steps])
+            result = _round(named, loop, batches[start : start + task.steps])
             in_rounds += result["check_seconds"]
             pause("round", **result)
         schedule = str(loop.engine.schedule) if isinstance(loop, WavesLoop) else None
@@ -73,22 +75,24 @@ def run_row(task: PairedTask) -> dict[str, Any]:
     if num_checks or task.evaluate:  # rows whose validation losses are compared take the same number of steps
         # The first check ran before the optimizer had state. A new engine checks again beside that state, as a long
         # run does, so the peak memory includes it.
-        with _loop(task.row if num_checks else "written", job) as again:
+        with build_loop(named if num_checks else LOOPS["written"], job) as again:
             _timed(again, [sorted(batches, key=_elements)[len(batches) // 2]])
             scheduled_checks = _checks_of_run(again, job)
     peak = peak_resident_bytes()
-    return {
-        "allocator": allocator,
-        "threads": torch.get_num_threads(),
-        "schedule": schedule,
-        "warmup_seconds": warmup_seconds,
-        "num_checks": num_checks,
-        "check_seconds_per_step": scheduled_checks / RUN_STEPS + after_failures / len(batches),
-        "peak_resident_bytes": peak,
-        **task.validation(job),
-        "validation_samples": sum(map(num_samples, job.validation or ())) if task.evaluate else None,
-        "flops": useful_flops(job, batches) if task.row in ("written", "grouped") and not is_bf16 else None,
-    }
+    validation = task.validation(job)
+    totals = RowTotals(
+        allocator=allocator,
+        threads=torch.get_num_threads(),
+        schedule=schedule,
+        warmup_seconds=warmup_seconds,
+        num_checks=num_checks,
+        check_seconds_per_step=scheduled_checks / RUN_STEPS + after_failures / len(batches),
+        peak_resident_bytes=peak,
+        validation_loss=validation["validation_loss"],
+        validation_accuracy=validation["validation_accuracy"],
+        validation_samples=sum(map(num_samples, job.validation or ())) if task.evaluate else None,
+    )
+    return {"totals": totals, "flops": useful_flops(job, batches) if task.row in ("written", "grouped") else None}
 
 
 def length_grouped(loader: Any, count: int) -> list[Any]:
@@ -100,29 +104,30 @@ def length_grouped(loader: Any, count: int) -> list[Any]:
     return [loader.collate_fn(window[start : start + size]) for start in starts]
 
 
-def _load(task: PairedTask) -> Job:
-    if task.row in TUNED:
+def _load(task: PairedTask, named: NamedLoop) -> Job:
+    is_tuned = named.kind == "tuned"
+    if is_tuned:
         install_from_environment()
-    set_up_process(task.device, (task.threads or torch.get_num_threads()) if task.row in TUNED else None)
-    job = task.load_job()
-    if task.row in TUNED:
-        for group in job.optimizer.param_groups:
-            if "fused" in group:
-                group.update(fused=True, foreach=None)
-    return job
+    set_up_process(task.device, (task.threads or torch.get_num_threads()) if is_tuned else None)
+    return in_bf16(task.load_job()) if named.is_bf16 else task.load_job()
 
 
-def _loop(row: str, job: Job, *, dynamic: bool = False) -> Loop:
-    if row in ENGINE_OPTIONS:
-        return WavesLoop(job, **ENGINE_OPTIONS[row])
-    model: Any = torch.compile(job.model, dynamic=dynamic) if row == "compiled" else None
-    return PlainLoop(job, model=model)
+def _suitable_rows(job: Job, batches: Sequence[Any]) -> list[str]:
+    """Return the rows that can change something about this job."""
+    has_tokenizer = isinstance(job, PretrainedJob) and job.tokenizer is not None
+    suits = {
+        None: True,
+        "sorted": any(can_sort(job, batch) for batch in batches),
+        "grouped": has_tokenizer and not all(batch["attention_mask"].all() for batch in batches),
+        "channels-last": any(isinstance(module, torch.nn.Conv2d) for module in job.model.modules()),
+    }
+    return [row for row, loop in LOOPS.items() if suits[loop.technique] and (is_in_float32(job) or not loop.is_bf16)]
 
 
-def _round(row: str, loop: Loop, batches: Sequence[Any]) -> dict[str, Any]:
+def _round(named: NamedLoop, loop: Loop, batches: Sequence[Any]) -> RoundReport:
     checks, graphs = _check_seconds(loop), num_compiled_graphs()
-    seconds, loss = _timed(loop, batches, pipelined=row == "predicted")
-    if row == "compiled" and num_compiled_graphs() > graphs:  # compile time is not charged
+    seconds, loss = _timed(loop, batches, pipelined="update" in named.options)
+    if named.is_compiled and num_compiled_graphs() > graphs:  # compile time is not charged
         seconds, _ = _timed(loop, batches)
     checks = _check_seconds(loop) - checks
     samples = sum(map(num_samples, batches))

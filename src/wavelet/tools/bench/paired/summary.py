@@ -1,118 +1,174 @@
-"""Summarizes the paired benchmark for its JSON file: each system's results, the sources of the gain, and means.
+"""Summarizes the paired benchmark: each row's results, the sources of the gain, and the means over several jobs.
 
-A *row* is one of the compared systems, and the row ``written`` is the plain loop as written. ``comparison`` holds the
-measurements of one job. Each of its ``groups`` is a set of rows that took turns, and includes ``written``.
+A *row* is one of the compared loops. The typed dictionaries here are written to the JSON file, so their keys must stay.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from statistics import geometric_mean, median
-from typing import Any
+from typing import NamedTuple, TypedDict
 
+from wavelet.tools.bench.paired.named_loops import LOOPS
 from wavelet.tools.bench.paired.rounds import PairedResults, RowEvents
-from wavelet.tools.bench.paired.task import BF16_ROWS, ROWS
+from wavelet.tools.bench.paired.task import RoundReport, RowTotals
 from wavelet.tools.bench.turns import Spread, speedups
 
-# Each gain is the speed of the first row relative to the second.
+
+class Gain(NamedTuple):
+    """The speed of one row relative to another. It is printed only if it has a title."""
+
+    row: str
+    baseline: str
+    title: str | None
+
+
 GAINS = {
-    "tuning": ("tuned", "written"),
-    "skipping": ("one-wave", "tuned"),
-    "trimming": ("one-wave", "tuned"),  # the earlier key of the same figure
-    "second_wave": ("default", "one-wave"),
-    "over_tuned": ("default", "tuned"),
-    "over_compiled": ("default", "compiled"),
-    "over_tuned_bf16": ("default", "tuned-bf16"),
-    "bf16_over_tuned_bf16": ("default-bf16", "tuned-bf16"),
+    "tuning": Gain("tuned", "written", "Gain from tuning"),
+    "skipping": Gain("one-wave", "tuned", "Gain from skipping and the rest of the fast path"),
+    "trimming": Gain("one-wave", "tuned", None),  # the earlier key of the same figure
+    "second_wave": Gain("default", "one-wave", "Gain from the second wave"),
+    "over_tuned": Gain("default", "tuned", "Wavelet over the tuned loop"),
+    "over_compiled": Gain("default", "compiled", "Wavelet over the compiled loop"),
+    "over_sorted": Gain("default", "sorted", "Wavelet over the sorted loop"),
+    "over_channels_last": Gain("default", "channels-last", "Wavelet over the loop in channels-last"),
+    "over_tuned_bf16": Gain("default", "tuned-bf16", "Wavelet in float32 over the tuned loop in bf16"),
+    "bf16_over_tuned_bf16": Gain("default-bf16", "tuned-bf16", "Wavelet in bf16 over the tuned loop in bf16"),
 }
 
 
-def summarize(comparison: PairedResults) -> dict[str, Any]:
-    """The results of one job."""
-    rows = [row for row in ROWS if any(row in group for group in comparison.groups)]
-    gains = {}
-    for name, (row, baseline) in GAINS.items():
-        if row in rows and baseline in rows:
-            pairs = zip(_speedups(comparison, row), _speedups(comparison, baseline), strict=True)
-            gains[name] = _spread([ours / theirs for ours, theirs in pairs])
-    return {
-        "job": comparison.task.job,
-        "rounds": comparison.task.rounds,
-        "steps": comparison.task.steps,
-        "matmul_flops_per_second": max(comparison.matmul_rates),
-        "rows": {row: _row(comparison, row) for row in rows},
-        "gains": gains,
-        "failures": {row: {"reason": why.reason, "details": why.details} for row, why in comparison.failures.items()},
-        "groups": [{row: run.rounds for row, run in group.items()} for group in comparison.groups],
-    }
+class SpeedRatio(TypedDict):
+    """The median of the rounds' ratios, and their range. There is no range if only the totals compare."""
+
+    ratio: float
+    lowest: float | None
+    highest: float | None
 
 
-def means(summaries: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """Return the geometric means over all jobs, for the rows and gains that each of them has.
+class RowSummary(SpeedRatio, RowTotals):
+    """One row of a job. Its ratios are relative to the loop as written with which it took turns."""
 
-    ``summaries`` holds one summary for each job.
-    """
-    rows = {}
-    for row in ROWS:
-        # Without padding, grouping by length changes nothing: the tuned loop stands in.
-        found: list[Any] = [
-            job["rows"].get(row) or (row == "grouped" and row not in job["failures"] and job["rows"].get("tuned"))
-            for job in summaries
-        ]
-        if all(found) and any(row in job["rows"] for job in summaries):
-            rows[row] = {
-                key: geometric_mean(entry[key] for entry in found) if all(entry[key] for entry in found) else None
-                for key in ("ratio", "memory_ratio", "of_limit")
+    samples_per_second: float
+    memory_ratio: float
+    of_limit: float | None
+    """The useful FLOP/s, as a share of those of a large matrix product."""
+    check_share: float
+    first_loss: float
+    last_loss: float
+
+
+class JobSummary(TypedDict):
+    """One job. Each of its ``groups`` has the rounds of some rows that took turns, among them ``written``."""
+
+    job: str
+    rounds: int
+    steps: int
+    matmul_flops_per_second: float
+    rows: dict[str, RowSummary]
+    gains: dict[str, SpeedRatio]
+    failures: dict[str, dict[str, str]]
+    groups: list[dict[str, list[RoundReport]]]
+
+
+class JobMeans(TypedDict):
+    """Geometric means over the jobs, by the name of a row or gain and then by the key of the figure."""
+
+    jobs: list[str]
+    rows: dict[str, dict[str, float | None]]
+    gains: dict[str, dict[str, float]]
+
+
+def summarize(results: PairedResults) -> JobSummary:
+    """Summarize the measurements of one job."""
+    rows = [row for row in LOOPS if any(row in group for group in results.groups)]
+    return JobSummary(
+        job=results.task.job,
+        rounds=results.task.rounds,
+        steps=results.task.steps,
+        matmul_flops_per_second=max(results.matmul_rates),
+        rows={row: _summarize_row(results, row) for row in rows},
+        gains={name: _gain(results, gain) for name, gain in GAINS.items() if {gain.row, gain.baseline} <= set(rows)},
+        failures={row: {"reason": why.reason, "details": why.details} for row, why in results.failures.items()},
+        groups=[{row: events.rounds for row, events in group.items()} for group in results.groups],
+    )
+
+
+def means(jobs: Sequence[JobSummary]) -> JobMeans:
+    """Return the geometric means of the rows and gains that every job has."""
+    found = JobMeans(jobs=[job["job"] for job in jobs], rows={}, gains={})
+    for row in LOOPS:
+        summaries = [summary for job in jobs if (summary := _row_or_stand_in(job, row))]
+        if len(summaries) == len(jobs) and any(row in job["rows"] for job in jobs):
+            found["rows"][row] = {
+                "ratio": _mean([summary["ratio"] for summary in summaries]),
+                "memory_ratio": _mean([summary["memory_ratio"] for summary in summaries]),
+                "of_limit": _mean([summary["of_limit"] for summary in summaries]),
             }
-    gains = {
-        name: {"ratio": geometric_mean(job["gains"][name]["ratio"] for job in summaries)}
-        for name in GAINS
-        if summaries and all(name in job["gains"] for job in summaries)
-    }
-    return {"jobs": [job["job"] for job in summaries], "rows": rows, "gains": gains}
+    for name in GAINS:
+        if jobs and all(name in job["gains"] for job in jobs):
+            found["gains"][name] = {"ratio": geometric_mean(job["gains"][name]["ratio"] for job in jobs)}
+    return found
 
 
-def _row(comparison: PairedResults, row: str) -> dict[str, Any]:
-    run, written = _runs(comparison, row)
-    seconds, steps = _seconds(comparison, run), comparison.task.rounds * comparison.task.steps
-    flops = run.totals["flops"] or written.totals["flops"]
-    has_limit = flops and row not in BF16_ROWS  # the rate of matrix products is that of float32
-    if row == "grouped":  # its rounds have other batches, so only the totals compare
-        rate = _overall_rate(comparison, run)
-        speed = {"ratio": rate / _overall_rate(comparison, written), "lowest": None, "highest": None}
+def _row_or_stand_in(job: JobSummary, row: str) -> RowSummary | None:
+    """A technique that does not suit a job, as sorting without padding, would leave the tuned loop as it is."""
+    is_unsuited = LOOPS[row].technique is not None and row not in job["rows"] and row not in job["failures"]
+    return job["rows"].get("tuned" if is_unsuited else row)
+
+
+def _mean(figures: Sequence[float | None]) -> float | None:
+    return geometric_mean(filter(None, figures)) if all(figures) else None
+
+
+def _summarize_row(results: PairedResults, row: str) -> RowSummary:
+    own, written = _beside_written(results, row)
+    seconds, num_steps = _seconds(results, own), results.task.rounds * results.task.steps
+    if LOOPS[row].technique == "grouped":  # its rounds have other batches, so only the totals compare
+        rate = _overall_rate(results, own)
+        speed = SpeedRatio(ratio=rate / _overall_rate(results, written), lowest=None, highest=None)
     else:
-        rate = median(event["samples"] / took for event, took in zip(run.rounds, seconds, strict=True))
-        speed = {**_spread(_speedups(comparison, row))}
+        rate = median(report["samples"] / took for report, took in zip(own.rounds, seconds, strict=True))
+        speed = _median_and_range(_speedups(results, row))
+    flops = own.flops or written.flops
+    has_limit = not LOOPS[row].is_bf16  # the rate of matrix products is that of float32
     return {
         "samples_per_second": rate,
         **speed,
-        "memory_ratio": run.totals["peak_resident_bytes"] / written.totals["peak_resident_bytes"],
-        "of_limit": sum(flops) / sum(seconds) / max(comparison.matmul_rates) if has_limit else None,
-        "check_share": run.totals["check_seconds_per_step"] * steps / sum(seconds),
-        "first_loss": run.rounds[0]["training_loss"],
-        "last_loss": run.rounds[-1]["training_loss"],
-        **{key: value for key, value in run.totals.items() if key not in ("event", "flops")},
+        "memory_ratio": own.totals["peak_resident_bytes"] / written.totals["peak_resident_bytes"],
+        "of_limit": sum(flops) / sum(seconds) / max(results.matmul_rates) if flops and has_limit else None,
+        "check_share": own.totals["check_seconds_per_step"] * num_steps / sum(seconds),
+        "first_loss": own.rounds[0]["training_loss"],
+        "last_loss": own.rounds[-1]["training_loss"],
+        **own.totals,
     }
 
 
-def _runs(comparison: PairedResults, row: str) -> tuple[RowEvents, RowEvents]:
+def _gain(results: PairedResults, gain: Gain) -> SpeedRatio:
+    """The two rows may be in different groups, so each is first compared with its own group's written loop."""
+    pairs = zip(_speedups(results, gain.row), _speedups(results, gain.baseline), strict=True)
+    return _median_and_range([ours / theirs for ours, theirs in pairs])
+
+
+def _beside_written(results: PairedResults, row: str) -> tuple[RowEvents, RowEvents]:
     """Return the events of a row, and the events of the loop as written with which the row took turns."""
-    return next((group[row], group["written"]) for group in comparison.groups if row in group)
+    return next((group[row], group["written"]) for group in results.groups if row in group)
 
 
-def _seconds(comparison: PairedResults, run: RowEvents) -> list[float]:
+def _seconds(results: PairedResults, events: RowEvents) -> list[float]:
     """The time of each round, with its share of the gradient checks."""
-    return [event["seconds"] + comparison.task.steps * run.totals["check_seconds_per_step"] for event in run.rounds]
+    check_seconds = results.task.steps * events.totals["check_seconds_per_step"]
+    return [report["seconds"] + check_seconds for report in events.rounds]
 
 
-def _overall_rate(comparison: PairedResults, run: RowEvents) -> float:
-    return float(sum(event["samples"] for event in run.rounds)) / sum(_seconds(comparison, run))
+def _overall_rate(results: PairedResults, events: RowEvents) -> float:
+    return sum(report["samples"] for report in events.rounds) / sum(_seconds(results, events))
 
 
-def _speedups(comparison: PairedResults, row: str) -> list[float]:
-    ours, written = (_seconds(comparison, run) for run in _runs(comparison, row))
-    return speedups(ours, over=written)
+def _speedups(results: PairedResults, row: str) -> list[float]:
+    own, written = _beside_written(results, row)
+    return speedups(_seconds(results, own), over=_seconds(results, written))
 
 
-def _spread(ratios: Sequence[float]) -> dict[str, float]:
-    return dict(zip(("ratio", "lowest", "highest"), Spread.of(ratios), strict=True))
+def _median_and_range(ratios: Sequence[float]) -> SpeedRatio:
+    spread = Spread.of(ratios)
+    return SpeedRatio(ratio=spread.median, lowest=spread.lowest, highest=spread.highest)

@@ -1,38 +1,11 @@
-"""The systems that the paired benchmark compares, called *rows*, and the task that a row's process receives."""
+"""The task that the process of a row receives, and what it sends back. A *row* is one of the compared loops."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
+from typing import TypedDict
 
 from wavelet.tools.bench.worker import WorkerTask
-
-ROWS = {
-    "written": "loop as written",
-    "tuned": "tuned loop",
-    "one-wave": "Wavelet, one wave",
-    "default": "Wavelet",
-    "compiled": "tuned, compiled",
-    "grouped": "tuned, grouped*",
-    "predicted": "Wavelet predicted",
-    "written-bf16": "as written, bf16",
-    "tuned-bf16": "tuned, bf16",
-    "default-bf16": "Wavelet, bf16",
-}
-"""Names and titles, in starting order: the rows that explain the gain come first, so that they run together."""
-
-BF16_ROWS = {"written-bf16": "written", "tuned-bf16": "tuned", "default-bf16": "default"}
-"""The rows under bf16 autocast, each with the row that it otherwise equals."""
-
-TUNED = ("tuned", "compiled", "grouped")
-ENGINE_OPTIONS: dict[str, dict[str, Any]] = {
-    "one-wave": {"waves": 1, "microbatches": "auto", "fused": True},
-    "default": {},
-    "predicted": {"update": "predicted"},
-}
-
-RUN_STEPS = 300
-"""The length of the run over which gradient checks are amortized."""
 
 
 @dataclass(frozen=True)
@@ -41,7 +14,7 @@ class PairedTask(WorkerTask):
 
     Args:
         steps: The number of batches in a round.
-        row: The row's key in `ROWS`.
+        row: The row's key in `LOOPS`.
         threads: The intra-op threads of a tuned row; None to find the fastest count.
     """
 
@@ -49,3 +22,28 @@ class PairedTask(WorkerTask):
     steps: int
     row: str = "written"
     threads: int | None = None
+
+
+class RoundReport(TypedDict):
+    """One round of a row. Its ``seconds`` leave out its ``check_seconds``."""
+
+    samples: int
+    seconds: float
+    check_seconds: float
+    training_loss: float
+
+
+class RowTotals(TypedDict):
+    """What a row reports after its last round."""
+
+    allocator: str
+    threads: int
+    schedule: str | None
+    warmup_seconds: float
+    num_checks: int
+    check_seconds_per_step: float
+    """The time of the gradient checks in a run of `RUN_STEPS` steps, divided among those steps."""
+    peak_resident_bytes: int
+    validation_loss: float | None
+    validation_accuracy: float | None
+    validation_samples: int | None

@@ -13,6 +13,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from wavelet.engine import Wavelet
+from wavelet.tools.bench.ddp import wrap_in_ddp
 from wavelet.tools.bench.paper.measuring import WITHOUT_SKIPPING_OR_KERNELS, PaperSystem, measure, warm_up
 from wavelet.tools.bench.paper.models import Batch, PaperModel, Size, loss_of, sgd
 
@@ -63,7 +64,7 @@ def compare(paper_model: PaperModel, size: Size, device: torch.device, rounds: i
             return model, stack.enter_context(engine)
 
         model = paper_model.build(device)
-        plain = DistributedDataParallel(model) if num_ranks > 1 else model
+        plain = wrap_in_ddp(model, "defaults") if num_ranks > 1 else model
         train_plainly = partial(_train_plainly, plain, sgd(model), batches)
         systems = {ACCUMULATED: PaperSystem(partial(train_plainly, BATCHES_PER_UPDATE), samples, model)}
         for name, options in _OPTIONS.items():

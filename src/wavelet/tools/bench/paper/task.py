@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-import os
-import tempfile
-from contextlib import suppress
 from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Any
 
 import torch
-import torch.distributed as dist
 
-from wavelet.devices.allocator import PoolUnavailable, allocator_in_use, install_pool
-from wavelet.tools.bench.launch import Workers
+from wavelet.devices.allocator import allocator_in_use
 from wavelet.tools.bench.paper.models import MODELS, Size
-from wavelet.tools.bench.worker import launch_of, process_group, set_up_process
+from wavelet.tools.bench.worker import run_on_ranks
 
 DATA_PARALLEL, MODEL_PARALLEL = "data parallelism", "model parallelism"
 
@@ -54,23 +49,12 @@ def run_task(task: PaperTask) -> dict[str, Any]:
     Raises:
         RunFailed: A rank has failed.
     """
-    with tempfile.TemporaryDirectory() as folder:
-        runs = (partial(_run_rank, rank, f"{folder}/store") for rank in range(task.ranks))
-        launches = [launch_of(run, task, dict(os.environ)) for run in runs]
-        with Workers(launches, timeout=None) as workers:
-            return {**asdict(task), **workers.receive()[0]["found"]}
+    found = run_on_ranks(partial(_measure_on_own_device, task), task.ranks, task.threads, task.device, timeout=None)
+    return {**asdict(task), **found}
 
 
-def _run_rank(rank: int, rendezvous: str, task: PaperTask) -> dict[str, Any]:
-    with suppress(PoolUnavailable):  # without the pool, the default allocator is used and no memory is counted
-        install_pool()
-    device, backend = (f"cuda:{rank}", "cpu:gloo,cuda:nccl") if task.device == "cuda" else ("cpu", "gloo")
-    set_up_process(device, task.threads)
-    with process_group(rendezvous, rank, task.ranks, backend):
-        found = measure_task(task, torch.device(device))
-        if task.ranks > 1:
-            dist.barrier()
-    return {"found": found}
+def _measure_on_own_device(task: PaperTask) -> dict[str, Any]:
+    return measure_task(task, torch.device(f"cuda:{torch.cuda.current_device()}" if task.device == "cuda" else "cpu"))
 
 
 def measure_task(task: PaperTask, device: torch.device) -> dict[str, Any]:

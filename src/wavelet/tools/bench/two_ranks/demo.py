@@ -2,27 +2,21 @@
 
 from __future__ import annotations
 
-import os
 import statistics
-import tempfile
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-import torch.distributed as dist
-from torch import Tensor
-
-from wavelet.devices.allocator import PoolUnavailable, allocator_in_use, install_pool
-from wavelet.tools.bench.launch import Event, Workers, send
+from wavelet.devices.allocator import allocator_in_use
+from wavelet.tools.bench.launch import Event, send
 from wavelet.tools.bench.scripts import gather
 from wavelet.tools.bench.turns import take_turns
 from wavelet.tools.bench.two_ranks.emulated_link import EmulatedLink
 from wavelet.tools.bench.two_ranks.link import SlowLink
-from wavelet.tools.bench.two_ranks.systems import NUM_FILLING, NUM_WARM_UP, Ddp, RankSystem, RankTraining, tune
+from wavelet.tools.bench.two_ranks.systems import NUM_FILLING, NUM_WARM_UP, RankSystem, RankTraining, tune
 from wavelet.tools.bench.two_ranks.timeline import Span, Timeline, reading_processor_time
-from wavelet.tools.bench.worker import WorkerTask, launch_of, process_group, set_up_process
+from wavelet.tools.bench.worker import WorkerTask, run_on_ranks
 
 NUM_RANKS = 2
 TITLES = {"ddp": "tuned DDP", "default": "Wavelet, one wave", "exact": "exact waves", "neighbour": "the paper's rule"}
@@ -60,32 +54,24 @@ def run_demo(task: DemoTask, on_progress: Callable[[Event], None]) -> dict[str, 
     Raises:
         RunFailed: A rank has failed.
     """
-    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
-        runs = (partial(_run_rank, rank, f"{folder}/store") for rank in range(NUM_RANKS))
-        with Workers([launch_of(run, task, dict(os.environ)) for run in runs], on_progress) as workers:
-            found: dict[str, Any] = workers.receive()[0]["found"]
-    return found
+    return run_on_ranks(partial(_measure_on_rank, task), NUM_RANKS, THREADS, on_notice=on_progress)
 
 
-def _run_rank(rank: int, rendezvous: str, task: DemoTask) -> dict[str, Any]:
-    with suppress(PoolUnavailable):  # all systems then have the default allocator
-        install_pool()
-    set_up_process("cpu", THREADS)
+def _measure_on_rank(task: DemoTask) -> dict[str, Any]:
     link = EmulatedLink()
-    with process_group(rendezvous, rank, NUM_RANKS), link.installed():
+    with link.installed():
         training = task.training()
         tuning = tune(training, link)
         found: dict[str, Any] = {
             "allocator": allocator_in_use(),
-            "gradient_bytes": tuning.ddp.num_bytes,
+            "gradient_bytes": tuning.gradient_bytes,
             "plain_seconds": tuning.plain_seconds,
             "bits_per_second": tuning.bits_per_second,
             "bucket_mb": tuning.bucket_mb,
         }
         del tuning  # its DDP has trained, and every system starts from the same weights
         found["systems"] = compare(task, training, link, found["bits_per_second"], found["bucket_mb"], link.busy)
-        dist.barrier()
-    return {"found": found}
+    return found
 
 
 def compare(
@@ -101,7 +87,7 @@ def compare(
     for name in TITLES:
         send("progress", system=name, round=0)
         if name == "ddp":
-            systems[name] = RankSystem(Ddp(training, bucket_mb, link.ddp_hook).step)
+            systems[name] = RankSystem(training.ddp(bucket_mb, link.ddp_hook).step)
         else:
             systems[name] = RankSystem.of_engine(name, training)
         systems[name].turn([], training.batches[:NUM_WARM_UP])
@@ -112,7 +98,7 @@ def compare(
         checks_before = systems[name].num_checks
         with reading_processor_time() as readings:
             turn = systems[name].turn(batches[:NUM_FILLING], batches[NUM_FILLING : NUM_FILLING + task.steps])
-        losses = [float(result if isinstance(result, Tensor) else result.loss) for result in turn.results]
+        losses = [result() if name == "ddp" else float(result.loss) for result in turn.results]
         return {
             "seconds": turn.seconds,
             "loss": statistics.fmean(gather(statistics.fmean(losses))),

@@ -18,9 +18,8 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 
-from wavelet.tools.bench.two_ranks.link import DdpHook
-
-Span = tuple[float, float]
+from wavelet.tools.bench.ddp import DdpHook
+from wavelet.tools.bench.two_ranks.timeline import Span
 
 
 class DelayedWork:

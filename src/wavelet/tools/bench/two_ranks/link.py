@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Protocol
 
 import torch
 import torch.distributed as dist
 
+from wavelet.tools.bench.ddp import DdpHook
 from wavelet.tools.bench.scripts import gather
-
-DdpHook = Callable[[Any, Any], torch.futures.Future[torch.Tensor]]
-"""A communication hook of DDP, which gets a process group and a bucket."""
 
 _MAX_CORRECTION = 1.3
 """Headers and gloo's pauses cost less than this. A slower all-reduce is bound by the cores, or was disturbed."""

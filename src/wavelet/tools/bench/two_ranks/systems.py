@@ -3,26 +3,25 @@
 from __future__ import annotations
 
 import copy
-import inspect
 import itertools
 import statistics
 import time
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
-from torch.nn.parallel import DistributedDataParallel
+from torch import nn
 
+from wavelet.devices import num_samples
 from wavelet.engine.wavelet import Wavelet
 from wavelet.jobs import Job
 from wavelet.jobs.position import LoaderPosition
+from wavelet.tools.bench.ddp import DdpHook, DdpLoop
 from wavelet.tools.bench.scripts import gather
-from wavelet.tools.bench.two_ranks.link import DdpHook, SlowLink, calibrate, slower_rank_seconds
+from wavelet.tools.bench.two_ranks.link import SlowLink, calibrate, slower_rank_seconds
 
 NUM_WAVES = 2
 """The paper's tick and tock."""
@@ -34,13 +33,6 @@ BUCKETS_MB = (5.0, 25.0)
 """A size that starts sending early, and torch's default."""
 _NUM_DDP_WARM_UP = 2
 """DDP makes its final buckets in its second forward."""
-_NUM_TRIMMED = 4
-"""The microbatches of a DDP loop that trims its padding. More of them would be too small for fast products."""
-_WITHOUT_BROADCAST: dict[str, Any] = (
-    {"forward_sync_buffers": False}
-    if "forward_sync_buffers" in inspect.signature(DistributedDataParallel).parameters
-    else {"broadcast_buffers": False}  # the option's name in older versions of torch
-)
 
 _EXACT_WAVES = {"exchange": "AllReduce(overlap_forward=True)"}
 _PAPERS_RULE = {"update": "neighbour", "waves": NUM_WAVES}
@@ -80,6 +72,19 @@ class RankTraining(NamedTuple):
         if channels_last:
             model.to(memory_format=torch.channels_last)
         return model, self.make_optimizer(model.parameters(), fused=True)
+
+    def ddp(self, bucket_mb: float, hook: DdpHook | None) -> DdpLoop:
+        """Return tuned DDP on a new model in channels-last."""
+        model, optimizer = self.build(channels_last=True)
+        job = Job(model, optimizer, self.loss, self.batches, samples_per_batch=num_samples(self.batches[0]))
+        return DdpLoop(job, "tuned", bucket_mb=bucket_mb, hook=hook)
+
+    def warm_ddp(self, bucket_mb: float, hook: DdpHook | None) -> DdpLoop:
+        """Return tuned DDP that has trained until its buckets are final."""
+        ddp = self.ddp(bucket_mb, hook)
+        for batch in self.batches[:_NUM_DDP_WARM_UP]:
+            ddp.step(batch)
+        return ddp
 
 
 @dataclass
@@ -135,65 +140,11 @@ class Turn(NamedTuple):
     """What this rank's steps have returned, including those that filled the pipeline."""
 
 
-class Ddp:
-    """DDP with channels-last, gradients as views of its buckets, and no broadcast of buffers."""
-
-    def __init__(self, training: RankTraining, bucket_mb: float, hook: DdpHook | None = None) -> None:
-        model, self._optimizer = training.build(channels_last=True)
-        self._loss = training.loss
-        self._has_gradient = False
-        self.num_bytes = sum(weight.nbytes for weight in model.parameters() if weight.requires_grad)
-        self._model = DistributedDataParallel(
-            model, bucket_cap_mb=bucket_mb, gradient_as_bucket_view=True, init_sync=False, **_WITHOUT_BROADCAST
-        )
-        if hook:
-            self._model.register_comm_hook(None, hook)
-
-    def step(self, batch: Any) -> Tensor:
-        """Train a batch, and return its loss."""
-        loss: Tensor = self._loss(self._model, batch)
-        torch.autograd.backward(loss)
-        self._optimizer.step()
-        self._optimizer.zero_grad()
-        return loss.detach()
-
-    def warm_up(self, batches: Sequence[Any]) -> Ddp:
-        """Train until the buckets are final, and return this object."""
-        for batch in batches[:_NUM_DDP_WARM_UP]:
-            self.step(batch)
-        return self
-
-    def step_alone(self, batch: Any) -> None:
-        """Train without an exchange. The ranks' weights then differ, which changes no time."""
-        with self._model.no_sync():
-            self.step(batch)
-
-    def step_trimmed(self, batch: Any) -> None:
-        """Sort the texts by length and accumulate trimmed microbatches. The last and longest hides the all-reduce."""
-        lengths = batch["attention_mask"].sum(1)
-        groups = lengths.argsort().chunk(_NUM_TRIMMED)
-        for rows in groups:
-            width = int(lengths[rows].max())
-            part = {name: field[rows, :width] if field.ndim > 1 else field[rows] for name, field in batch.items()}
-            with nullcontext() if rows is groups[-1] else self._model.no_sync():
-                (self._loss(self._model, part) * (len(rows) / len(lengths))).backward()
-        self._optimizer.step()
-        self._optimizer.zero_grad()
-
-    def step_accumulating(self, batch: Any) -> None:
-        """Exchange and update at every second batch."""
-        if self._has_gradient:
-            self.step(batch)
-        else:
-            with self._model.no_sync():
-                self._loss(self._model, batch).backward()
-        self._has_gradient = not self._has_gradient
-
-
 class TunedDdp(NamedTuple):
     """The rate at which a link is as slow as a batch, and the DDP that is fastest at that rate."""
 
-    ddp: Ddp
+    ddp: DdpLoop
+    gradient_bytes: int
     bucket_mb: float
     trial_seconds: dict[float, float]
     plain_seconds: float
@@ -202,15 +153,16 @@ class TunedDdp(NamedTuple):
 
 def tune(training: RankTraining, link: SlowLink) -> TunedDdp:
     """Slow the link until the whole gradient's all-reduce takes as long as a plain batch, and try DDP's buckets."""
-    candidates = {size: Ddp(training, size, link.ddp_hook).warm_up(training.batches) for size in BUCKETS_MB}
+    candidates = {size: training.warm_ddp(size, link.ddp_hook) for size in BUCKETS_MB}
     first = candidates[BUCKETS_MB[0]]
     plain_steps = RankSystem(first.step_alone).turn([], training.batches[:NUM_WARM_UP]).steps
     plain_seconds = statistics.median(itertools.chain(*plain_steps))
-    rate = calibrate(link, first.num_bytes, plain_seconds)
+    gradient_bytes = sum(weight.nbytes for weight in first.model.parameters() if weight.requires_grad)
+    rate = calibrate(link, gradient_bytes, plain_seconds)
     trial_seconds = {size: _faster_of_two_steps(ddp, training.batches[0]) for size, ddp in candidates.items()}
     best = min(trial_seconds, key=trial_seconds.__getitem__)
-    return TunedDdp(candidates[best], best, trial_seconds, plain_seconds, rate)
+    return TunedDdp(candidates[best], gradient_bytes, best, trial_seconds, plain_seconds, rate)
 
 
-def _faster_of_two_steps(ddp: Ddp, batch: Any) -> float:
+def _faster_of_two_steps(ddp: DdpLoop, batch: Any) -> float:
     return min(slower_rank_seconds(lambda: ddp.step(batch)) for _ in range(2))

@@ -1,0 +1,60 @@
+"""Builds the DistributedDataParallel baseline of every benchmark."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+from collections.abc import Callable
+from typing import Any, Literal
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
+
+from wavelet.jobs import Job
+from wavelet.jobs.loops import PlainLoop, ReadLoss
+
+DdpHook = Callable[[Any, Any], torch.futures.Future[torch.Tensor]]
+"""A communication hook of DDP, which gets a process group and a bucket."""
+
+DdpSetup = Literal["defaults", "bucket views", "tuned"]
+"""Torch's defaults; gradients as views of the buckets; or those views and no broadcast of weights or buffers."""
+
+_BROADCASTS_BUFFERS = (
+    "forward_sync_buffers"
+    if "forward_sync_buffers" in inspect.signature(DistributedDataParallel).parameters
+    else "broadcast_buffers"  # the option's name in older versions of torch
+)
+_OPTIONS: dict[DdpSetup, dict[str, Any]] = {
+    "defaults": {},
+    "bucket views": {"gradient_as_bucket_view": True},
+    "tuned": {"gradient_as_bucket_view": True, "init_sync": False, _BROADCASTS_BUFFERS: False},
+}
+
+
+def wrap_in_ddp(
+    model: torch.nn.Module, setup: DdpSetup, *, bucket_mb: float | None = None, hook: DdpHook | None = None
+) -> DistributedDataParallel:
+    """Wrap a model in DDP. Without ``bucket_mb``, the buckets have torch's default size."""
+    wrapped = DistributedDataParallel(model, bucket_cap_mb=bucket_mb, **_OPTIONS[setup])
+    if hook:
+        # Without NCCL, DDP refuses torch's bf16 hook by its name, which the lambda hides. Gloo can sum bfloat16 too.
+        wrapped.register_comm_hook(None, lambda group, bucket: hook(group, bucket))  # noqa: PLW0108
+    return wrapped
+
+
+class DdpLoop(PlainLoop):
+    """The plain loop under DDP, with the ``options`` of `wrap_in_ddp`. Only an update's last batch synchronizes."""
+
+    def __init__(self, job: Job, setup: DdpSetup, *, accumulate: int = 1, **options: Any) -> None:
+        self.job, self.model = job, wrap_in_ddp(job.model, setup, **options)
+        super().__init__(job, model=self.model, accumulate=accumulate)
+
+    def step(self, batch: Any) -> ReadLoss:
+        last = self._pending + 1 == self._accumulate
+        with contextlib.nullcontext() if last else self.model.no_sync():
+            return super().step(batch)
+
+    def step_alone(self, batch: Any) -> None:
+        """Train without an exchange. The ranks' weights then differ, which changes no time."""
+        with self.model.no_sync():
+            self.step(batch)

@@ -1,0 +1,52 @@
+"""The table of the loops that `wavelet bench` and the scripts in ``benchmarks/speed`` compare. `building` makes them.
+
+The command's help lists their names, so this file must not import torch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+RUN_STEPS = 300
+"""The length of the run over which gradient checks are amortized."""
+
+
+@dataclass(frozen=True)
+class NamedLoop:
+    """A way to train a job on one device.
+
+    Args:
+        kind: ``written`` is the plain loop as written, ``tuned`` adds a fused optimizer and the pool allocator to it,
+            and ``engine`` is Wavelet.
+        technique: What a tuned loop does by hand with its batches. ``sorted`` divides each into trimmed parts, and
+            ``grouped`` gets other batches, of texts of similar length. ``channels-last`` also converts the model.
+        options: The arguments of Wavelet's engine.
+    """
+
+    title: str
+    kind: Literal["written", "tuned", "engine"]
+    technique: Literal["sorted", "grouped", "channels-last"] | None = None
+    options: Mapping[str, Any] = field(default_factory=dict)
+    is_compiled: bool = False
+    is_bf16: bool = False
+
+
+LOOPS = {
+    "written": NamedLoop("loop as written", "written"),
+    "tuned": NamedLoop("tuned loop", "tuned"),
+    "one-wave": NamedLoop("Wavelet, one wave", "engine", options={"waves": 1, "microbatches": "auto", "fused": True}),
+    "default": NamedLoop("Wavelet", "engine"),
+    "compiled": NamedLoop("tuned, compiled", "tuned", is_compiled=True),
+    "sorted": NamedLoop("tuned, sorted", "tuned", "sorted"),
+    "channels-last": NamedLoop("channels-last", "tuned", "channels-last"),
+    "grouped": NamedLoop("tuned, grouped*", "tuned", "grouped"),
+    "predicted": NamedLoop("Wavelet predicted", "engine", options={"update": "predicted"}),
+    "written-bf16": NamedLoop("as written, bf16", "written", is_bf16=True),
+    "tuned-bf16": NamedLoop("tuned, bf16", "tuned", is_bf16=True),
+    "default-bf16": NamedLoop("Wavelet, bf16", "engine", is_bf16=True),
+}
+"""In starting order: the loops that explain the gain come first, so that they run together."""
+
+BF16_LOOPS = {name for name, loop in LOOPS.items() if loop.is_bf16}
