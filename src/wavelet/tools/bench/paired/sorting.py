@@ -15,6 +15,7 @@ from torch.nn import functional as F
 from wavelet.devices import move
 from wavelet.devices.device import autocasting
 from wavelet.jobs import Job
+from wavelet.jobs.job import evaluate
 from wavelet.jobs.loops import PlainLoop, ReadLoss
 from wavelet.jobs.objectives import Batch, contrastive_loss, preference_loss
 from wavelet.jobs.tokens import IGNORED
@@ -47,9 +48,9 @@ class PartsLoop(PlainLoop):
         """Whether the parts give the job's own loss. Autocast is off, since its rounding would hide a wrong part."""
 
         def evaluated(loss: Any) -> float:
-            return replace(job, loss=loss, validation=[batch], metric=None, autocast=None).evaluate().loss
+            return evaluate(job.model, loss, [batch], metric=None, autocast=None).loss
 
-        in_parts = evaluated(lambda model, whole: sum(self._losses(whole, None)))
+        in_parts = evaluated(lambda model, given: sum(self._losses(given, None)))
         return math.isclose(in_parts, evaluated(job.loss), rel_tol=_LOSS_TOLERANCE)
 
     def _losses(self, batch: Batch, autocast: torch.dtype | None) -> Iterator[Tensor]:
