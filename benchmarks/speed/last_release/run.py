@@ -48,6 +48,16 @@ TRAINERS = "trainer", "sft-lora", "dpo"
 IMAGE_JOBS = image_jobs.JOBS | image_jobs.SMALL | image_jobs.LIGHT | image_jobs.WITH_VIEWS
 BUDGET = "budget"
 """A case for ``--start``: DistilBERT, with the batch size and the budget of ``benchmarks/memory/budgets``."""
+PATHS_BEFORE_0_8 = {
+    "batch": "waves.batch",
+    "devices.available_memory": "waves.memory.available",
+    "engine.evaluation": "engine.synchronous.evaluation",
+    "model": "waves",
+    "optimizations": "waves",
+    "safety.checks": "waves.checks",
+    "safety.state": "waves.checks",
+}
+"""The earlier paths of the internal modules that the harness imports, which have no aliases."""
 
 
 def own_loop(
@@ -160,7 +170,7 @@ def share_harness(earlier: Path) -> None:
     from wavelet._moved import PATHS  # not at the top, since the earlier tree imports this script too
 
     shared = ("jobs", "tools") if (earlier / "tools").exists() else ("jobs", "tools", "_utils")
-    old_paths = {new: old for old, new in PATHS.items()}
+    old_paths = {new: old for old, new in PATHS.items()} | PATHS_BEFORE_0_8
 
     def as_imported(match: re.Match[str]) -> str:
         """Take back the moves of a module, the latest first, until the earlier tree has it."""
@@ -173,6 +183,8 @@ def share_harness(earlier: Path) -> None:
             path = old_paths[moved] + path.removeprefix(moved)
         return path
 
+    if (earlier / "_utils").exists():  # the harness needs its newer functions, and it has lost none
+        shutil.copy(Path(wavelet.__file__).parent / "_utils" / "interrupts.py", earlier / "_utils")
     library = shutil.ignore_patterns("balanced.py")  # it lies among the jobs, but needs the engine of its own tree
     for package in shared:
         shutil.copytree(Path(wavelet.__file__).parent / package, earlier / package, ignore=library, dirs_exist_ok=True)
