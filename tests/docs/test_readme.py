@@ -28,7 +28,8 @@ def test_the_means_leave_out_no_job(chart):
         written = mean_of(over(systems, AS_WRITTEN) for systems in jobs.values())
         best = mean_of(map(over_best, jobs.values()))
         speeds = (f"{chart.two_digits(speed)}×" for speed in (written.speed, best.speed))
-        assert f"| {title}, {len(jobs)} jobs | {' | '.join(speeds)} | {written.memory:.0%} |" in README.replace("*", "")
+        memories = f"{written.memory:.0%} | {best.memory:.0%}"
+        assert f"| {title}, {len(jobs)} jobs | {' | '.join(speeds)} | {memories} |" in README.replace("*", "")
 
 
 def assert_published(rows):
