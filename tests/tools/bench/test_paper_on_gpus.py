@@ -67,7 +67,7 @@ def test_each_model_fits_16_gb_as_the_manual_says(monkeypatch, name):
         assert need.bytes_for(samples) <= CARD
         cells.append(f"{samples}: {need.bytes_for(samples) / 1e9:.0f} GB")
     row = f"| {' | '.join(cells)} |"
-    assert row in (Path(__file__).parents[3] / "docs/gpus.md").read_text(encoding="utf-8"), row
+    assert row in (Path(__file__).parents[3] / "benchmarks/papers/paper/README.md").read_text(encoding="utf-8"), row
 
 
 @on_cuda
