@@ -49,6 +49,7 @@ nav:
 - Internals:
   - How it works: how-it-works.md
   - Design: design.md
+  - Terms of the source: terms.md
   - Contributing: CONTRIBUTING.md
 
 theme:
