@@ -14,6 +14,7 @@ from torch.nn.parameter import is_lazy
 
 from wavelet._utils._torch.optimizers import as_step_of
 from wavelet._utils._torch.wrappers import JOIN, broadcast_buffers_if_due, only_ddp_can
+from wavelet._utils.attributes import replaced_attributes
 from wavelet.batch.cost import elements_of, is_tiny
 from wavelet.devices.allocator import MemoryReuse
 from wavelet.engine import Wavelet
@@ -25,7 +26,7 @@ from wavelet.integrations.extras import needing
 from wavelet.integrations.gradient import ToolGradient
 from wavelet.integrations.run import Run
 from wavelet.integrations.schedule_log import ScheduleLog
-from wavelet.integrations.tools import check_options, obstacle_of, replaced, rule_of, scale_of, stand_aside
+from wavelet.integrations.tools import check_options, obstacle_of, rule_of, scale_of, stand_aside
 from wavelet.safety.state.user_code import UserCode
 from wavelet.waves.schedules import Schedule
 
@@ -163,7 +164,7 @@ class Waves:
             hand_to_waves(*args, **kwargs)
             self._schedule_log.note(engine.schedule)
 
-        stack.enter_context(replaced(self._accelerator, "backward", backward))
+        stack.enter_context(replaced_attributes(self._accelerator, backward=backward))
         if self._replaced is None:
             return engine
         forward = self._model.forward
@@ -172,7 +173,7 @@ class Waves:
             self._follow_ddp(engine)
             return forward(*args, **kwargs)
 
-        stack.enter_context(replaced(self._model, "forward", run))
+        stack.enter_context(replaced_attributes(self._model, forward=run))
         return engine
 
     def _follow_ddp(self, engine: Wavelet) -> None:
@@ -194,11 +195,11 @@ class Waves:
             model, self._optimizer.optimizer, options, stack, partial(UserCode.of, self._loss)
         )
         if model is not self._model:
-            stack.enter_context(replaced(self._model, "forward", partial(self._forward, self._model.forward)))
+            stack.enter_context(replaced_attributes(self._model, forward=partial(self._forward, self._model.forward)))
         if self._loss is None:
             self._watch_forwards(model, stack)
-        stack.enter_context(replaced(self._accelerator, "backward", self._backward))
-        stack.enter_context(replaced(self._optimizer, "step", as_step_of(self._optimizer, self._step)))
+        stack.enter_context(replaced_attributes(self._accelerator, backward=self._backward))
+        stack.enter_context(replaced_attributes(self._optimizer, step=as_step_of(self._optimizer, self._step)))
         return self._gradient.engine
 
     def _forward(self, through_ddp: Any, /, *args: Any, **kwargs: Any) -> Any:

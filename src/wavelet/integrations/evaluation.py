@@ -8,7 +8,6 @@ from typing import Any, NamedTuple
 
 from torch import nn
 
-from wavelet._utils.attributes import replaced_attributes
 from wavelet._utils.blame import delegate
 from wavelet.engine.common.options import Tuning
 from wavelet.engine.evaluation.runtime import EvaluationRuntime
@@ -74,15 +73,12 @@ class ToolEvaluations:
         evaluation = self._by_kind.get(step.kind)
         if evaluation is None or evaluation.module is not step.model:
             evaluation = self._by_kind[step.kind] = EvaluationRuntime(step.model, Tuning.for_evaluation(self._options))
-        owner = step.code.owner
-        loggers = {name: getattr(owner, name) for name in step.code.postponed if hasattr(owner, name)}
         recording: Recording | None = None  # of the last call
 
         def repeatable_call(samples: Any) -> tuple[Any, Any]:
             nonlocal recording
             recording = Recording(is_whole=True)
-            stand_ins = {name: recording.postponed_log(name, logger) for name, logger in loggers.items()}
-            with replaced_attributes(owner, **stand_ins), step.surround():
+            with recording.postponing_logs(step.code.owner, step.code.postponed), step.surround():
                 return delegate(step.call, samples), recording.arguments()  # an audit compares both
 
         def plain_call() -> tuple[Any, Any]:

@@ -22,7 +22,6 @@ from wavelet.engine.common.step import FinishedStep
 from wavelet.integrations.batch_edits import is_batch_read_by, noticing_edits
 from wavelet.integrations.gradient import ToolGradient, is_measuring
 from wavelet.integrations.recording import Recording, StaleState
-from wavelet.integrations.tools import replaced
 from wavelet.model.module_tree import ModuleTree
 from wavelet.safety.state.reach import Reach
 from wavelet.safety.state.user_code import UserCode, WrappedLoss
@@ -146,7 +145,7 @@ class LightningSteps:
             self._gradient.synchronize()
             finish_step()
 
-        return replaced(plugin, "backward", backward)
+        return replaced_attributes(plugin, backward=backward)
 
     def _set_aside(self, optimized: list[nn.Parameter]) -> _GradientsAside:
         """Free the earlier gradients or set them aside, by the three rules in the class's docstring."""
@@ -246,8 +245,7 @@ def user_code(module: Any) -> UserCode:
 def recording_logs(module: Any, runtime: Runtime, recording: Recording) -> Iterator[None]:
     """Surround a call of ``training_step``, whose logs and metrics must count only once for each batch."""
     with ExitStack() as stack:
-        logging = {name: recording.postponed_log(name, getattr(module, name)) for name in _LOGGING}
-        stack.enter_context(replaced_attributes(module, **logging))
+        stack.enter_context(recording.postponing_logs(module, _LOGGING))
         if _replaces_metrics(runtime, recording):
             stand_ins = [
                 (metric, _stand_ins(path, metric, runtime, recording, stack))

@@ -7,7 +7,8 @@ verifies and merges. A whole batch postpones its calls too, since its attempt ma
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import AbstractContextManager
 from functools import partial
 from numbers import Real
 from typing import Any, NamedTuple, NoReturn
@@ -15,6 +16,7 @@ from typing import Any, NamedTuple, NoReturn
 from torch import Tensor, nn
 
 from wavelet._utils._torch.tensors import version_of
+from wavelet._utils.attributes import replaced_attributes
 from wavelet.decisions.refusal import Code, Refusal, Refused
 from wavelet.devices import map_tensors
 from wavelet.model.outputs import SHAPES, is_cache
@@ -112,13 +114,14 @@ class Recording:
 
         return record
 
-    def postponed_log(self, name: str, function: Callable[..., Any]) -> Callable[..., None]:
-        """Like `postponed`, for a function that returns None."""
+    def postponing_logs(self, owner: object, names: Iterable[str]) -> AbstractContextManager[None]:
+        """Return a context in which the named methods of ``owner``, if it has them, are postponed and return None."""
 
-        def record(*args: Any, **kwargs: Any) -> None:
+        def record(name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
             self.postponed(name, function)(*args, **kwargs)
 
-        return record
+        stand_ins = {name: partial(record, name, getattr(owner, name)) for name in names if hasattr(owner, name)}
+        return replaced_attributes(owner, **stand_ins)
 
     def arguments(self) -> list[Any]:
         """Return the positional and the named arguments of each call so far."""

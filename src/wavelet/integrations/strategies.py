@@ -16,6 +16,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
+from wavelet._utils.attributes import replaced_attributes
 from wavelet.engine import Wavelet
 from wavelet.engine.common.step import FinishedStep, Step
 from wavelet.integrations.asynchronous.lightning import AsynchronousLightningSteps
@@ -30,7 +31,6 @@ from wavelet.integrations.tools import (
     check_options,
     failure_to_start,
     options_needing_engine,
-    replaced,
     report_obstacle,
     rule_of,
     with_trainable_parameter,
@@ -169,7 +169,7 @@ class _Mixin(Strategy):
             return self._steps.optimizer_step(optimizer, closure)
         with ExitStack() as stack:
             if self.engine is not None and not self.engine.runtime.exchange.alike:
-                stack.enter_context(replaced(optimizer, "step", partial(_step_after_closure, optimizer.step)))
+                stack.enter_context(replaced_attributes(optimizer, step=partial(_step_after_closure, optimizer.step)))
             return super().optimizer_step(optimizer, closure, *args, **kwargs)
 
     def on_exception(self, exception: BaseException) -> None:

@@ -1,4 +1,4 @@
-"""Helpers for all integrations: checking options, and replacing a framework's methods during training."""
+"""Helpers for all integrations: checking options, naming obstacles, and starting and ending an engine."""
 
 from __future__ import annotations
 
@@ -150,16 +150,3 @@ def end(engine: Wavelet, error: BaseException | None = None) -> None:
         with suppress(Exception):
             engine.drain()
     engine.__exit__(None if error is None else type(error), error, None)
-
-
-@contextmanager
-def replaced(owner: object, name: str, function: Callable[..., Any]) -> Iterator[None]:
-    """Temporarily replace the method ``name`` of ``owner`` with ``function``."""
-    before = vars(owner).get(name)
-    setattr(owner, name, function)
-    try:
-        yield
-    finally:
-        delattr(owner, name)
-        if before is not None:
-            setattr(owner, name, before)

@@ -25,7 +25,7 @@ from wavelet.integrations.ddp import Buffers
 from wavelet.integrations.gradient import Compute, ToolGradient
 from wavelet.integrations.recording import Recording
 from wavelet.integrations.summary import SUMMARY
-from wavelet.integrations.tools import replaced, scale_of
+from wavelet.integrations.tools import scale_of
 from wavelet.safety.state.user_code import UserCode
 from wavelet.waves.schedules import Schedule
 
@@ -145,7 +145,7 @@ class TrainerSteps:
         self._num_taken = 0  # batches that have been handed to the engine, or collected for it
         self._has_own_backward = False  # whether this step has run a backward without the engine
         self._warnings: set[str] = set()
-        stack.enter_context(replaced(trainer, "training_step", self._training_step))
+        stack.enter_context(replaced_attributes(trainer, training_step=self._training_step))
 
     def _training_step(self, *args: Any, **kwargs: Any) -> Any:
         trainer, num_taken = self._trainer, self._num_taken
@@ -156,8 +156,8 @@ class TrainerSteps:
         # The Trainer evaluates the model without DDP, so only training broadcasts buffers.
         self._buffers.before_batch(self.engine, syncs=trainer.accelerator.sync_gradients or always_syncs)
         with (
-            replaced(trainer, "compute_loss", self._postpone),
-            replaced(trainer.accelerator, "backward", self._backward),
+            replaced_attributes(trainer, compute_loss=self._postpone),
+            replaced_attributes(trainer.accelerator, backward=self._backward),
         ):
             loss = self._plain_step(*args, **kwargs)
         # A step that calls loss.backward() shows only in the gradients. One that skips its batch leaves none.
@@ -297,8 +297,7 @@ def recording_logs(trainer: Any, inputs: Any, recording: Recording, metrics: trl
             stack.enter_context(trl.whole_metrics(trainer, inputs, metrics))
         else:
             stack.enter_context(trl.recorded_metrics(trainer, inputs, recording, metrics))
-        for name in filter(partial(hasattr, trainer), _LOGGING):
-            stack.enter_context(replaced(trainer, name, recording.postponed_log(name, getattr(trainer, name))))
+        stack.enter_context(recording.postponing_logs(trainer, _LOGGING))
         with trl.without_switching_checkpointing(trainer):
             yield
 

@@ -11,6 +11,7 @@ from typing import Any
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from wavelet._utils.attributes import replaced_attributes
 from wavelet.engine import Wavelet
 from wavelet.integrations.ddp import Buffers, keeping, obstacle_in, with_timeout
 from wavelet.integrations.evaluation import OPTION, ToolEvaluations, split_option
@@ -23,7 +24,6 @@ from wavelet.integrations.tools import (
     failure_to_start,
     num_labels,
     obstacle_of,
-    replaced,
     report_obstacle,
     rule_of,
     with_trainable_parameter,
@@ -147,8 +147,9 @@ class WaveletMixin:
             with ExitStack() as changes:
                 # Before transformers 5.1 the Trainer calls the second, whose override need not call the first.
                 for name in ("create_optimizer", "create_optimizer_and_scheduler"):
-                    changes.enter_context(replaced(self, name, partial(create_and_start, getattr(self, name))))
-                changes.enter_context(replaced(self.accelerator, "prepare_model", without_ddp))
+                    starting = partial(create_and_start, getattr(self, name))
+                    changes.enter_context(replaced_attributes(self, **{name: starting}))
+                changes.enter_context(replaced_attributes(self.accelerator, prepare_model=without_ddp))
                 output = plain_train()
         except BaseException as error:
             self._end_engine(error)

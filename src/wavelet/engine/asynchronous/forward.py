@@ -10,11 +10,13 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, NamedTuple
 
 from torch import Tensor
 from torch.optim import Optimizer
 
+from wavelet._utils.attributes import replaced_attributes
 from wavelet.batch.samples import Part
 from wavelet.devices import Device, move, tensors_in
 from wavelet.devices.device import RandomState, autocasting
@@ -336,7 +338,8 @@ def _own_backward(user_state: UserState, wave: Wave) -> Iterator[Gradients]:
     total = list(before)
     left: Gradients = []
 
-    def clear(optimizer: Optimizer) -> None:
+    def clear(optimizer: Optimizer, zero_grad: Callable[[bool], None], set_to_none: bool = True) -> None:
+        zero_grad(set_to_none)
         held = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
         for index in (index for index, parameter in enumerate(user_state.parameters) if id(parameter) in held):
             parameters[index].grad = None
@@ -346,7 +349,8 @@ def _own_backward(user_state: UserState, wave: Wave) -> Iterator[Gradients]:
     try:
         with ExitStack() as all_clear:
             for optimizer in user_state.optimizers:
-                all_clear.enter_context(_clears_too(optimizer, clear))
+                clearing = partial(clear, optimizer, optimizer.zero_grad)
+                all_clear.enter_context(replaced_attributes(optimizer, zero_grad=clearing))
             yield left
     except BaseException:
         take_gradients(parameters)
@@ -355,24 +359,6 @@ def _own_backward(user_state: UserState, wave: Wave) -> Iterator[Gradients]:
     if has_gradients(parameters):
         left += take_gradients(parameters)
     give_gradients(parameters, total)
-
-
-@contextmanager
-def _clears_too(optimizer: Optimizer, clear: Callable[[Optimizer], None]) -> Iterator[None]:
-    """Make ``optimizer.zero_grad()`` call ``clear`` as well."""
-    zero_grad, own = optimizer.zero_grad, vars(optimizer).get("zero_grad")
-
-    def both(set_to_none: bool = True) -> None:
-        zero_grad(set_to_none)
-        clear(optimizer)
-
-    optimizer.zero_grad = both  # type: ignore[method-assign]
-    try:
-        yield
-    finally:
-        del optimizer.zero_grad
-        if own is not None:
-            optimizer.zero_grad = own  # type: ignore[method-assign]
 
 
 def _num_compiled() -> int:

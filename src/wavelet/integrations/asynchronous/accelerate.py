@@ -15,13 +15,14 @@ from greenlet import getcurrent, greenlet
 from torch import Tensor, nn
 
 from wavelet._utils._torch.optimizers import as_step_of, mark_stepped
+from wavelet._utils.attributes import replaced_attributes
 from wavelet.engine import Wavelet
 from wavelet.engine.common.options import LossFunction, number_of_microbatches
 from wavelet.engine.common.step import Step
 from wavelet.engine.common.tool import Tool, ToolLoss, Words
 from wavelet.integrations.gradient import RecordedBatch
 from wavelet.integrations.recording import Recording
-from wavelet.integrations.tools import refuse_asynchronous, replaced
+from wavelet.integrations.tools import refuse_asynchronous
 from wavelet.model.module_tree import ModuleTree
 from wavelet.safety.state.reach import Reach
 from wavelet.safety.state.user_code import UserCode
@@ -82,17 +83,15 @@ class AsynchronousLoop(Tool):
         self._is_updated = False  # whether the waves have updated, and optimizer.step() has not followed yet
         self._ended: deque[Step] = deque(maxlen=2)  # the last batches that an update followed
         self._forward, self._plain_zero_grad = model.forward, optimizer.zero_grad
+
+        def refuse_clipping_by_value(*_: Any, **__: Any) -> None:
+            refuse_asynchronous(options, None, {"clipping by value": True})
+
         for replacement in (
-            replaced(model, "forward", self._run),
-            replaced(accelerator, "backward", self._backward),
-            replaced(accelerator, "clip_grad_norm_", self._check_clip),
-            replaced(
-                accelerator,
-                "clip_grad_value_",
-                lambda *_, **__: refuse_asynchronous(options, None, {"clipping by value": True}),
-            ),
-            replaced(optimizer, "step", as_step_of(optimizer, self._follow)),
-            replaced(optimizer, "zero_grad", self._zero_grad),
+            replaced_attributes(model, forward=self._run),
+            replaced_attributes(accelerator, backward=self._backward, clip_grad_norm_=self._check_clip),
+            replaced_attributes(accelerator, clip_grad_value_=refuse_clipping_by_value),
+            replaced_attributes(optimizer, step=as_step_of(optimizer, self._follow), zero_grad=self._zero_grad),
         ):
             stack.enter_context(replacement)
         stack.callback(self._leave_out)

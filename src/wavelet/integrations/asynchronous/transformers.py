@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from transformers import TrainerCallback
 
 from wavelet._utils._torch.optimizers import as_step_of, mark_stepped
+from wavelet._utils.attributes import replaced_attributes
 from wavelet.devices.gradients import has_gradients
 from wavelet.engine import Wavelet
 from wavelet.engine.common.tool import Tool, ToolLoss, Words
@@ -24,7 +25,7 @@ from wavelet.engine.optimizers import rule_named
 from wavelet.integrations import trl
 from wavelet.integrations.gradient import RecordedBatch
 from wavelet.integrations.recording import Recording
-from wavelet.integrations.tools import is_check_copy, last_norm, refuse_asynchronous, replaced, rule_of
+from wavelet.integrations.tools import is_check_copy, last_norm, refuse_asynchronous, rule_of
 from wavelet.integrations.trainer_steps import is_defined_in, is_original, recording_logs, user_code
 from wavelet.model.loss import num_targets
 from wavelet.safety.state.user_code import UserCode
@@ -71,9 +72,10 @@ class AsynchronousTrainerSteps(Tool):
             compile=bool(args.torch_compile),
             **options,
         )
-        stack.enter_context(replaced(accelerator, "backward", self._take))
-        stack.enter_context(replaced(trainer, "training_step", partial(self._outermost_step, trainer.training_step)))
-        stack.enter_context(replaced(accelerator, "clip_grad_norm_", lambda *_, **__: None))
+        stack.enter_context(replaced_attributes(accelerator, backward=self._take))
+        outermost_step = partial(self._outermost_step, trainer.training_step)
+        stack.enter_context(replaced_attributes(trainer, training_step=outermost_step))
+        stack.enter_context(replaced_attributes(accelerator, clip_grad_norm_=lambda *_, **__: None))
 
     def training_step(self, inputs: dict[str, Any], num_items_in_batch: Any) -> Tensor:
         """Submit a batch to the waves, and return what it adds to the logged loss.
@@ -84,7 +86,7 @@ class AsynchronousTrainerSteps(Tool):
         trainer = self._trainer
         if not self._has_begun:  # by now Accelerate has wrapped the optimizer
             no_step = as_step_of(trainer.optimizer, partial(mark_stepped, self._optimizer))
-            self._stack.enter_context(replaced(trainer.optimizer, "step", no_step))
+            self._stack.enter_context(replaced_attributes(trainer.optimizer, step=no_step))
             self._has_begun = True
         window, whole = trainer.current_gradient_accumulation_steps, trainer.args.gradient_accumulation_steps
         num_items, self._counts = trainer._num_items(inputs), num_items_in_batch is not None
@@ -130,7 +132,7 @@ class AsynchronousTrainerSteps(Tool):
         if not is_check_copy(self.engine, model):
             return self._part.loss(inputs)
         # A check's copy keeps its training modes, and must leave the trainer's metrics alone.
-        with replaced(model, "train", lambda *_: model), trl.separate_metrics(self._trainer):
+        with replaced_attributes(model, train=lambda *_: model), trl.separate_metrics(self._trainer):
             loss, weight = self._step_until_backward(model, inputs, is_trying=True)
         return {"loss": loss, "weight": weight}
 
@@ -155,7 +157,7 @@ class AsynchronousTrainerSteps(Tool):
             with ExitStack() as stack:
                 if trainer.accelerator.mixed_precision == "bf16":  # Accelerate casts the forward alone
                     forward = torch.autocast(trainer.args.device.type, torch.bfloat16)(model.forward)
-                    stack.enter_context(replaced(model, "forward", convert_outputs_to_fp32(forward)))
+                    stack.enter_context(replaced_attributes(model, forward=convert_outputs_to_fp32(forward)))
                 (copy.copy(trainer) if is_trying else trainer)._base_training_step()(model, inputs, told)
         finally:
             trainer.current_gradient_accumulation_steps, self.is_trying = window, False
