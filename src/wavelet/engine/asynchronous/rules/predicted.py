@@ -23,19 +23,26 @@ from wavelet.engine.optimizers.hyper_parameters import HyperParameters
 from wavelet.exchange import Share
 
 
-class WholeRounds(UpdateRule):
-    """A round is ``accumulate`` batches, with equally many parts per wave. Their gradients are summed in order.
+class Predicted(UpdateRule):
+    """The last wave holds the weights and their optimizer; the others hold predictions, made by a second optimizer.
 
-    A *part* is a batch, or the piece of a batch that one wave computes. Its ``position`` is its index in the round, and
-    its ``share`` is its weight in the round's mean gradient.
+    A round is ``accumulate`` batches, with equally many parts per wave. Their gradients are summed in order. A part's
+    ``position`` is its index in the round, and its ``share`` is its weight in the round's mean gradient.
     """
 
+    name = "predicted"
     whole_rounds = True
 
     def _make_optimizers(self, user_parameters: list[nn.Parameter], optimizer: Optimizer) -> list[OptimizerCopy]:
         self._total: Gradients = [None] * len(user_parameters)
         self._share = Share(0.0)
-        return []
+        self.newest = self.num_waves - 1
+        self._ever_trained = [False] * len(user_parameters)
+        self._predictor = None
+        if self.num_waves > 1:
+            own = [stand_in(parameter) for parameter in self.weights[0]]
+            self._predictor = OptimizerCopy(optimizer, user_parameters, own, predicts=True)
+        return [OptimizerCopy(optimizer, user_parameters, self.weights[self.newest])]
 
     @property
     def round_size(self) -> int:
@@ -87,11 +94,13 @@ class WholeRounds(UpdateRule):
         return Share(self._share.size + share.size, share.unit)
 
     def kept(self) -> dict[str, Any]:
-        return {**super().kept(), "total": list(self._total), "share": list(self._share)}
+        own = {"total": list(self._total), "share": list(self._share), "ever_trained": list(self._ever_trained)}
+        return {**super().kept(), **own}
 
     def load_kept(self, kept: dict[str, Any]) -> None:
         super().load_kept(kept)
         self._total, self._share = list(kept["total"]), Share(*kept["share"])
+        self._ever_trained = list(kept["ever_trained"])
         if any(self._total[index] is not None for index in self.shared):  # frozen, but with a gradient still to apply
             self.separate()
 
@@ -100,22 +109,6 @@ class WholeRounds(UpdateRule):
         self._device.retire([gradient for gradient in total if gradient is not None], turns=self.num_waves - 1)
         self._total, self._share, self._num_accumulated = [None] * len(total), Share(0.0), [0] * self.num_waves
         return total, share
-
-
-class Predicted(WholeRounds):
-    """The last wave holds the weights and their optimizer; the others hold predictions, made by a second optimizer."""
-
-    name = "predicted"
-
-    def _make_optimizers(self, user_parameters: list[nn.Parameter], optimizer: Optimizer) -> list[OptimizerCopy]:
-        super()._make_optimizers(user_parameters, optimizer)
-        self.newest = self.num_waves - 1
-        self._ever_trained = [False] * len(user_parameters)
-        self._predictor = None
-        if self.num_waves > 1:
-            own = [stand_in(parameter) for parameter in self.weights[0]]
-            self._predictor = OptimizerCopy(optimizer, user_parameters, own, predicts=True)
-        return [OptimizerCopy(optimizer, user_parameters, self.weights[self.newest])]
 
     @property
     def predicting(self) -> Collection[int]:
@@ -137,13 +130,6 @@ class Predicted(WholeRounds):
         super().regroup(optimizer)
         if self._predictor is not None:
             self._predictor.regroup(optimizer)
-
-    def kept(self) -> dict[str, Any]:
-        return {**super().kept(), "ever_trained": list(self._ever_trained)}
-
-    def load_kept(self, kept: dict[str, Any]) -> None:
-        super().load_kept(kept)
-        self._ever_trained = list(kept["ever_trained"])
 
     def update(self, wave: int, hyper_parameters: HyperParameters) -> None:
         if wave == self.newest:

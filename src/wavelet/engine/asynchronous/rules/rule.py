@@ -29,7 +29,7 @@ class UpdateRule(ABC):
 
     A *part* is a batch, or the piece of a batch that one wave computes. In a *round*, each of the K waves runs its
     parts and then has its weights updated once. By default a wave sums the gradients of its own ``accumulate`` batches
-    in its parameters' ``.grad``, oldest first, and updates with those. `WholeRounds` overrides that.
+    in its parameters' ``.grad``, oldest first, and updates with those. `Predicted` overrides that.
 
     Args:
         weights: Each wave's parameters, in the order of the user's ``model.parameters()``.
