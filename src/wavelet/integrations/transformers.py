@@ -16,6 +16,8 @@ from wavelet.engine import Wavelet
 from wavelet.integrations.ddp import Buffers, keeping, obstacle_in, with_timeout
 from wavelet.integrations.evaluation import OPTION, ToolEvaluations, split_option
 from wavelet.integrations.extras import needing
+from wavelet.integrations.launcher.trainers import trainer_wrappers
+from wavelet.integrations.launcher.wrapping import FrameworkPatch
 from wavelet.integrations.run import Run
 from wavelet.integrations.schedule_log import ScheduleLog
 from wavelet.integrations.summary import SUMMARY
@@ -36,7 +38,6 @@ with needing(__name__, "wavelet-train[transformers]"):
 
     from wavelet.integrations.asynchronous.transformers import AsynchronousTrainerSteps
     from wavelet.integrations.trainer_evaluation import prediction_step
-    from wavelet.integrations.trainer_patch import TrainerPatch
     from wavelet.integrations.trainer_steps import TrainerSteps
 
 _TOLD = {
@@ -250,6 +251,14 @@ class WaveletTrainer(WaveletMixin, Trainer):
     """``transformers.Trainer`` with `WaveletMixin`."""
 
 
+class TrainerPatch(FrameworkPatch):
+    """What `patch_trainers` returns. The end of a ``with`` block calls `undo`.
+
+    This is the launcher's patch for the Trainer alone. Since the program asks for Wavelet itself, an unsupported setup
+    gives a warning or an error, and the side effects of a step are not guarded against repetition.
+    """
+
+
 def patch_trainers(**options: Any) -> TrainerPatch:
     """Give every Trainer `WaveletMixin` while it trains or evaluates, until the result's ``undo()`` is called.
 
@@ -262,7 +271,7 @@ def patch_trainers(**options: Any) -> TrainerPatch:
     Raises:
         ValueError: An option is unknown, or belongs in the Trainer's arguments.
     """
-    return TrainerPatch(WaveletMixin, check_options(options, _TOLD, [OPTION]))
+    return TrainerPatch(trainer_wrappers(WaveletMixin), check_options(options, _TOLD, [OPTION]), is_unedited=False)
 
 
 def _obstacle(trainer: Any) -> str:

@@ -8,32 +8,23 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 from wavelet.integrations.launcher.front_ends import front_end_for
 from wavelet.integrations.launcher.wrapping import FrameworkPatch, Wrapper, with_class
 from wavelet.integrations.schedule_log import ScheduleLog
 from wavelet.integrations.summary import Activity
 
-
-class _Method(NamedTuple):
-    """A method of the Trainer during which it has the mixin.
-
-    Args:
-        runner: The name of the mixin's method that runs it, given the plain call and a new `ScheduleLog`.
-        activity: What its batches count as.
-    """
-
-    name: str
-    runner: str
-    activity: Activity
-
-
-_METHODS = (
-    _Method("train", "_train_with_engine", "training"),
-    # A subclass may replace either the first two or the loop that they call.
-    *(_Method(name, "_evaluate_with_wavelet", "evaluation") for name in ("evaluate", "predict", "evaluation_loop")),
-)
+_METHODS: dict[str, Activity] = {
+    "train": "training",
+    # A subclass may replace either the next two or the loop that they call.
+    "evaluate": "evaluation",
+    "predict": "evaluation",
+    "evaluation_loop": "evaluation",
+}
+"""The methods of the Trainer during which it has the mixin, and what their batches count as."""
+_RUNNERS = {"training": "_train_with_engine", "evaluation": "_evaluate_with_wavelet"}
+"""The mixin's method that runs each activity, given the plain call and a new `ScheduleLog`."""
 _MIXIN_ATTRIBUTES = ("engine", "last_schedule", "last_evaluation_schedule", "loss_weight")
 """The public names that the mixin adds. It must not hide or overwrite those of a trainer that does not expect it."""
 
@@ -41,13 +32,13 @@ _MIXIN_ATTRIBUTES = ("engine", "last_schedule", "last_evaluation_schedule", "los
 def trainer_wrappers(mixin: type | None = None) -> list[Wrapper]:
     """Return a wrapper for each of those methods. Without ``mixin``, the first call imports ``WaveletMixin``."""
     return [
-        Wrapper("transformers.trainer", f"Trainer.{method.name}", partial(_call_with_mixin, method, mixin))
-        for method in _METHODS
+        Wrapper("transformers.trainer", f"Trainer.{name}", partial(_call_with_mixin, activity, mixin))
+        for name, activity in _METHODS.items()
     ]
 
 
 def _call_with_mixin(
-    method: _Method,
+    activity: Activity,
     mixin: type | None,
     patch: FrameworkPatch,
     plain: Callable[..., Any],
@@ -57,21 +48,21 @@ def _call_with_mixin(
     **kwargs: Any,
 ) -> Any:
     plain_call = partial(plain, trainer, *args, **kwargs)
-    if hasattr(type(trainer), method.runner):  # it has the mixin from the script, or from an outer call
+    if hasattr(type(trainer), _RUNNERS[activity]):  # it has the mixin from the script, or from an outer call
         return plain_call()
-    schedule_log = ScheduleLog(method.activity)
-    if method.activity == "training":
+    schedule_log = ScheduleLog(activity)
+    if activity == "training":
         patch.schedule_log = schedule_log
     subclass = _subclass_for(trainer, mixin)
     if isinstance(subclass, str):
-        if not patch.is_unedited and method.activity == "training":
+        if not patch.is_unedited and activity == "training":
             from wavelet.integrations.tools import stand_aside  # which imports torch and the engine
 
             stand_aside(patch.options, subclass)
         schedule_log.note_obstacle(subclass, patch.options)
         return plain_call()
     with with_class(trainer, subclass, patch):
-        return getattr(trainer, method.runner)(plain_call, schedule_log)
+        return getattr(trainer, _RUNNERS[activity])(plain_call, schedule_log)
 
 
 def _subclass_for(trainer: Any, mixin: type | None) -> type | str:
