@@ -7,9 +7,10 @@ import gc
 import itertools
 import time
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import torch
@@ -69,7 +70,8 @@ def choose_waves(engine: Runtime, batch: Any) -> int:
 
     with untouched(model):
         if request is None:
-            rates = compare({1: _maker(make, 1), 2: _maker(make, 2)}, model, optimizer, replicate, [batch])
+            systems = {1: partial(make, count=1), 2: partial(make, count=2)}
+            rates = compare(systems, model, optimizer, replicate, [batch])
             return 2 if rates[2] > WORTH_A_WAVE * rates[1] else 1
 
         def budgeted(model: nn.Module, optimizer: Optimizer, count: int) -> ReplicaRuntime:
@@ -86,7 +88,7 @@ def choose_waves(engine: Runtime, batch: Any) -> int:
 
 
 def compare(
-    systems: dict[Any, Callable[[nn.Module, Optimizer], Any]],
+    systems: Mapping[Any, Callable[[nn.Module, Optimizer], Any]],
     model: nn.Module,
     optimizer: Optimizer,
     replicate: Callable[[], nn.Module] | None,
@@ -113,10 +115,6 @@ def compare(
                 rates[name].append(_rate(loop, batches, seconds))
             on_round()
     return {name: sorted(round_rates)[ROUNDS // 2] for name, round_rates in rates.items()}
-
-
-def _maker(make: Make, count: int) -> Callable[[nn.Module, Optimizer], Any]:
-    return lambda model, optimizer: make(model, optimizer, count)
 
 
 def _rate(loop: Any, batches: Sequence[Any], seconds: float) -> float:
@@ -149,7 +147,7 @@ def profile_with(
     with make(*copies(model, optimizer, replicate), count) as engine:
         profiler = engine.memory.profiler
         for known in before.values():
-            profiler.cut(known.blocks)
+            profiler.blocks = known.blocks
         profiler.num_timed, profiler.last = NUM_TIMED, profiler.last + NUM_TIMED
         while engine.plan is None:
             engine.step(batch)
@@ -161,8 +159,7 @@ def profile_with(
                 engine.step(batch)
             engine.drain()
             profiler.time(events, freely=budget != "1x", tightly=budget == "1x")
-        profile: Profile = profiler.profile()
-        return profile
+        return profiler.profile()
 
 
 def merged(profiles: dict[int, Profile], smaller: Smaller | None) -> Profile:

@@ -86,8 +86,7 @@ class Lifecycle:
 
     def wait(self, ready: Callable[[], bool]) -> None:
         """Block until ``ready()`` is true, or raise the error of a wave that has failed."""
-        assert self._waves is not None
-        self._waves.wait(ready)
+        self._turns.wait(ready)
         self.check()
 
     def check(self) -> None:
@@ -175,7 +174,7 @@ class Lifecycle:
     def wait_until_idle(self) -> None:
         """Wait for the waves before the process forks."""
         if self.running and self._waves is not None and self._waves.is_callers_thread():
-            self._waves.wait(self._is_idle)
+            self._turns.wait(self._is_idle)
 
     def end(self, error: BaseException | None = None) -> None:
         """Stop and join all threads, once, and leave the newest finished weights in the user's model.

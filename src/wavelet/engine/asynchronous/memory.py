@@ -65,7 +65,7 @@ class Memory:
         first = wave.sets_up(updates=updates)
         lesson = None if wave.num_batches == 0 else self.profiler.lesson(wave, batch, updates=updates, first=first)
         if lesson is not None or first or self.plan is None:
-            self._waves.wait(lambda: self._waves.idle)
+            self._waves.turns.wait(lambda: self._waves.idle)
             return self.profiler.watch(lesson, wave, batch) if lesson else self._free
         ahead, turns = list(self._passages), self._waves.turns
         log = self._timed if self.log is None else self.log
@@ -74,7 +74,7 @@ class Memory:
 
     def watch_path(self, wave: Wave, batch: Any) -> Watch:
         """Return how to observe a batch that is repeated after `NewPath`, once nothing else runs."""
-        self._waves.wait(lambda: self._waves.idle)
+        self._waves.turns.wait(lambda: self._waves.idle)
         return self.profiler.watch("bytes", wave, batch)
 
     def after_submit(self, watch: Watch, wave: Wave, batch: Any, *, updates: bool) -> None:

@@ -57,7 +57,8 @@ class OptimizerCopy:
         predicts: bool = False,
     ) -> None:
         self._predicts = predicts
-        self._is_fused = False
+        self.is_fused = False
+        """Whether each step that allows it uses the fused kernel, which the saved state does not record."""
         self.own = list(own)
         self._theirs = list(theirs)
         self.grad_norm: Tensor | None = None  # the last update's gradient norm, before clipping
@@ -134,10 +135,6 @@ class OptimizerCopy:
                 may_fuse = not (group["foreach"] or group["differentiable"] or isinstance(group["lr"], Tensor))
                 group["fused"] = True if fits and may_fuse else users["fused"]
 
-    def fuse_steps(self) -> None:
-        """Use the fused kernel in each step that allows it, without recording that in the saved state."""
-        self._is_fused = True
-
     def is_observed(self) -> bool:
         """Whether any code but torch's runs in a step."""
         return any(map(has_observed_step, members(self.optimizer)))
@@ -190,7 +187,7 @@ class OptimizerCopy:
             if clip_grad_norm is not None:
                 self.grad_norm = _clip(self._updated(), clip_grad_norm, copies=keeps)
             with nullcontext() if self.only_reads() else self._weights_in_place():
-                with optimizer_step.fusing(self.optimizer) if self._is_fused else nullcontext():
+                with optimizer_step.fusing(self.optimizer) if self.is_fused else nullcontext():
                     self.optimizer.step()
         finally:
             for parameter in self.own:

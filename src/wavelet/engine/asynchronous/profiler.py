@@ -76,7 +76,7 @@ class Profiler:
     ) -> None:
         self._waves, self._rule, self._device = waves, rule, device
         self._wanted = blocks
-        self._blocks: tuple[str | None, ...] | None = (None,) if coarse else None
+        self.blocks: tuple[str | None, ...] | None = (None,) if coarse else None  # where each block begins
         self._coarse = coarse
         self._paths: list[Mapping[str, int]] = []
         self._bytes: BlockBytes | None = None
@@ -92,13 +92,9 @@ class Profiler:
         self._modes: set[Any] = set()
         self._last_modes: dict[int, Any] = {}
 
-    def cut(self, blocks: tuple[str | None, ...]) -> None:
-        """Set where the blocks begin."""
-        self._blocks = blocks
-
     def adopt(self, profile: Profile) -> None:
         """Take over the measurements of ``profile``."""
-        self.cut(profile.blocks)
+        self.blocks = profile.blocks
         self._paths = list(profile.paths)
         self._bytes = profile.bytes
         timing = profile.timing(self._waves.num_waves)
@@ -125,7 +121,7 @@ class Profiler:
             updates: Whether an update follows.
             first: Whether that update is the wave's first, which initializes lazy state.
         """
-        if self._blocks is None:
+        if self.blocks is None:
             return "calls"
         if not self.enough and not self._seconds and self._waves.num_batches >= self.last:
             return "seconds"
@@ -141,13 +137,13 @@ class Profiler:
         if lesson == "calls":
             calls = CallRecorder(model, self._device.device)
             return Watch(calls, BlockEdges(model, (None,)), lesson, calls.recording())
-        assert self._blocks is not None
+        assert self.blocks is not None
         if lesson == "seconds":
-            seconds = SecondsRecorder(len(self._blocks), self._device)
-            return Watch(seconds, BlockEdges(model, self._blocks), lesson)
-        edges = BlockEdges(model, self._blocks, None if self._coarse else ())
+            seconds = SecondsRecorder(len(self.blocks), self._device)
+            return Watch(seconds, BlockEdges(model, self.blocks), lesson)
+        edges = BlockEdges(model, self.blocks, None if self._coarse else ())
         stay = self._rule.settings.accumulate > 1
-        recorder = BytesRecorder(model, len(self._blocks), self._device, self._bytes_of(batch), gradients_stay=stay)
+        recorder = BytesRecorder(model, len(self.blocks), self._device, self._bytes_of(batch), gradients_stay=stay)
         return Watch(recorder, edges, lesson, recorder.recording())
 
     def learn(self, watch: Watch, wave: Wave, batch: Any, *, updates: bool) -> None:
@@ -182,7 +178,7 @@ class Profiler:
 
     def profile(self) -> Profile:
         """Return the measurements so far as a profile."""
-        assert self._blocks is not None
+        assert self.blocks is not None
         assert self._bytes is not None
         replica = self._waves[0].replica
         seconds = BlockSeconds.of(self._seconds)
@@ -190,7 +186,7 @@ class Profiler:
         return Profile(
             model=model_print(replica.model),
             device=self._device.device.type,
-            blocks=self._blocks,
+            blocks=self.blocks,
             paths=tuple(self._paths),
             bytes=self._bytes,
             timings={self._waves.num_waves: timing},
@@ -225,11 +221,11 @@ class Profiler:
     def _learn_calls(self, recorder: CallRecorder) -> None:
         tree = recorder.tree()
         if recorder.under_autocast and self._waves.turns.recomputes:
-            self._blocks = (None,)  # waiting at a gate would lend the recomputation lock inside autocast
+            self.blocks = (None,)  # waiting at a gate would lend the recomputation lock inside autocast
         elif self._wanted is None:
-            self._blocks = tuple(block.module for block in find_blocks(tree))
+            self.blocks = tuple(block.module for block in find_blocks(tree))
         else:
-            self._blocks = (None, *order_blocks(tree, self._wanted))
+            self.blocks = (None, *order_blocks(tree, self._wanted))
 
     def _bytes_of(self, batch: Any) -> int:
         """Return the size of the tensors that are on the device before the step."""

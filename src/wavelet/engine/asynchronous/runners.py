@@ -190,7 +190,7 @@ class Runners:
             warn(f"{self._unwarned.pop(0)}=True has no effect, because {cause}.", OptionWarning)
 
     def _wait_for_backwards(self) -> None:
-        self._waves.wait(lambda: not self._waves.in_backward)
+        self._waves.turns.wait(lambda: not self._waves.in_backward)
 
     def _tell_others(self, source: Model) -> None:
         """Pass on what a check or a forward has shown about the loss, which the other replicas may never check."""

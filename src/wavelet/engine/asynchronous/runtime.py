@@ -190,8 +190,7 @@ class ReplicaRuntime(Runtime):
         if self._user_state.optimizer_was_replaced():
             self._lifecycle.wait(lambda: self._waves.idle)
             self._user_state.give_optimizer()
-        if self._user_state.trains_shared():
-            self._separate()
+        self._separate_if_trained()
         self._apply_modes(wave)
         if self._private_state is not None:
             self._private_state.look_if_due(wave.index, wave.num_batches)
@@ -202,9 +201,10 @@ class ReplicaRuntime(Runtime):
         self._user_state.apply_modes(wave.replica)
         self._rounds.trains(wave.replica.modes[1])
 
-    def _separate(self) -> None:
-        self._lifecycle.wait(lambda: self._waves.idle)
-        self._rule.separate()
+    def _separate_if_trained(self) -> None:
+        if self._user_state.trains_shared():
+            self._lifecycle.wait(lambda: self._waves.idle)
+            self._rule.separate()
 
     def _begin_update(self, hyper_parameters: HyperParameters) -> None:
         coming = self._rounds.begin_update(hyper_parameters)
@@ -408,8 +408,7 @@ class ReplicaRuntime(Runtime):
         self._lifecycle.order_collectives()
         self._lifecycle.wait(lambda: self._waves.idle)
         for index, hyper_parameters in self._rounds.updates_left(self._read_at_flush, self._lifecycle.wait):
-            self._waves[index].close_round(hyper_parameters)
-            self._lifecycle.check()
+            self._alone("finishing the accumulation", partial(self._rule.update, index, hyper_parameters), wave=index)
             self._scheduling.step()
 
         def settle() -> None:
@@ -418,13 +417,12 @@ class ReplicaRuntime(Runtime):
         self._alone("synchronizing with the other ranks", settle)
 
     def _read_at_flush(self, index: int) -> HyperParameters:
-        if self._user_state.trains_shared():
-            self._separate()
+        self._separate_if_trained()
         self._apply_modes(self._waves[index])
         return self._user_state.read()
 
-    def _alone(self, doing: str, work: Callable[[], None]) -> None:
-        self._waves[0].alone(doing, work)
+    def _alone(self, doing: str, work: Callable[[], None], *, wave: int = 0) -> None:
+        self._waves[wave].alone(doing, work)
         self._lifecycle.check()
 
     def _is_undecided(self) -> bool:

@@ -191,6 +191,6 @@ class ReplicaSync(ExchangeRuntime):
     def add_gradient_listener(self, wave: int, listener: Callable[[int], None]) -> None:
         """Call ``listener`` with a parameter's index whenever a backward of ``wave`` has accumulated its gradient."""
         if self._has_runners:
-            self._waves[wave].listen(listener)
+            self._waves[wave].listener = listener
         else:
             super().add_gradient_listener(wave, listener)

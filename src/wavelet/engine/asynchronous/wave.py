@@ -81,7 +81,8 @@ class Wave:
         self.task: WaveTask | None = None
         self._here = False
         self.in_backward = False
-        self._listener: Callable[[int], None] | None = None
+        self.listener: Callable[[int], None] | None = None
+        """Receives the index of each gradient that a backward on this wave's thread has accumulated."""
 
     @property
     def idle(self) -> bool:
@@ -99,10 +100,6 @@ class Wave:
             return
         self.thread = threading.Thread(target=self._run, name=f"wavelet {self.name}", daemon=True)
         self.thread.start()
-
-    def listen(self, listener: Callable[[int], None]) -> None:
-        """Report the index of each gradient that a backward on this wave's thread has accumulated."""
-        self._listener = listener
 
     def sets_up(self, *, updates: bool) -> bool:
         """Whether the next batch is the wave's first, or its first with an update: it sets up lazy state."""
@@ -125,10 +122,6 @@ class Wave:
         if self._here:
             with note_recomputation(self._turns):
                 self._attempt(lambda: self._work(task))
-
-    def close_round(self, hyper_parameters: HyperParameters) -> None:
-        """Update with the gradients that this wave has accumulated in the open round. All waves must be idle."""
-        self.alone("finishing the accumulation", lambda: self._rule.update(self.index, hyper_parameters))
 
     def alone(self, doing: str, work: Callable[[], None]) -> None:
         """Run ``work`` in the caller's thread as a turn of this wave.
@@ -175,7 +168,7 @@ class Wave:
             exchanges = task.updates and self._rule.exchanges(self.index)
             with self._rule.exchange.backward(self.index) if exchanges else nullcontext():
                 if loss is not None:
-                    with self._reporting_gradients() if self._listener else nullcontext():
+                    with self._reporting_gradients() if self.listener else nullcontext():
                         loss.backward()
             del loss
             self.in_backward = False
@@ -202,8 +195,8 @@ class Wave:
         """Hook the parameters for one backward. Permanent hooks would keep the runner from using any feature."""
 
         def report(index: int, parameter: Tensor) -> None:
-            if self._listener is not None and parameter.grad is not None:
-                self._listener(index)
+            if self.listener is not None and parameter.grad is not None:
+                self.listener(index)
 
         with ExitStack() as hooks:
             for index, parameter in enumerate(self.replica.parameters):
@@ -289,14 +282,6 @@ class WaveGroup:
             if wave.thread is None:
                 wave.start()
 
-    def wait(self, ready: Callable[[], bool]) -> None:
-        """In the caller's thread: wait until ``ready()`` or until something has failed.
-
-        Raises:
-            NoProgressError: No wave has made progress for ``timeout`` seconds. The message says what each is doing.
-        """
-        self.turns.wait(ready)
-
     def finish(self) -> None:
         """Let the batches under way finish, if this thread may wait for them.
 
@@ -306,7 +291,7 @@ class WaveGroup:
         alive = [wave.thread is None or wave.thread.is_alive() for wave in self.waves]
         if all(alive) and not self.is_wave_thread() and self.take_over():
             with suppress(NoProgressError):
-                self.wait(lambda: self.idle)
+                self.turns.wait(lambda: self.idle)
 
     def offer_between_blocks(self) -> None:
         """Once the model is known to recompute, let the caller lend the recomputation lock at block boundaries too."""

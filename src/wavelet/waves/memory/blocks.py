@@ -6,11 +6,12 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 
 import torch
 from torch import nn
 
-from wavelet.waves.memory.edges import After, Before, WatchedForwards
+from wavelet.waves.memory.edges import WatchedForwards
 from wavelet.waves.memory.heap import Mark, record_heap
 from wavelet.waves.progress_events import Watcher
 
@@ -53,22 +54,16 @@ class CallRecorder(Watcher):
         """Wrap the whole step."""
         forwards = WatchedForwards()
         for name, module in self._model.named_modules():
-            forwards.watch(module, self._before(name), self._after(name))
+            forwards.watch(module, partial(self._before, name), partial(self._heap.mark, f">{name}"))
         try:
             with self._heap:
                 yield
         finally:
             forwards.remove()
 
-    def _before(self, name: str) -> Before:
-        def before(_inputs: object, _named: object) -> None:
-            self._heap.mark(f"<{name}")
-            self.under_autocast = self.under_autocast or torch.is_autocast_enabled(self._kind)
-
-        return before
-
-    def _after(self, name: str) -> After:
-        return lambda: self._heap.mark(f">{name}")
+    def _before(self, name: str, _inputs: object, _named: object) -> None:
+        self._heap.mark(f"<{name}")
+        self.under_autocast = self.under_autocast or torch.is_autocast_enabled(self._kind)
 
     def forward_done(self) -> None:
         self._heap.mark(_FORWARD_DONE)

@@ -62,7 +62,7 @@ class BlockEdges:
                     module, self._at_start(name, block, reports_start=reports_start, reports_end=reports_end)
                 )
             elif paths is not None:
-                self._forwards.watch(module, self._at_call(name))
+                self._forwards.watch(module, functools.partial(self._at_call, name))
 
     @contextmanager
     def forward(self, watcher: Watcher) -> Iterator[None]:
@@ -98,12 +98,9 @@ class BlockEdges:
                 self._watcher.unseen(name)
         return count
 
-    def _at_call(self, name: str) -> Before:
-        def count(_inputs: object, _named: object) -> None:
-            if self._in_forward:
-                self._count(name)
-
-        return count
+    def _at_call(self, name: str, _inputs: object, _named: object) -> None:
+        if self._in_forward:
+            self._count(name)
 
     def _at_start(self, name: str, block: int, *, reports_start: bool, reports_end: bool) -> Before:
         position = self._position(block)

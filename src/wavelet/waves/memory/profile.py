@@ -192,8 +192,8 @@ class Profile:
             check_numbers({f"seconds of block {block}": value for block, value in enumerate(seconds, start=1)})
 
     def __str__(self) -> str:
-
-        return profile_text(self)
+        """Format the table of blocks, followed by the costs of the update and the model's sizes."""
+        return as_text(block_table(self)) + "\n".join(_about(self))
 
 
 def _second_rows(timings: Mapping[int, Timing]) -> Iterator[tuple[float, ...]]:
@@ -216,11 +216,6 @@ def model_print(model: nn.Module) -> str:
         *(f"{name}: {tuple(tensor.shape)} {tensor.dtype}" for name, tensor in tensors),
     ]
     return hashlib.sha256("\n".join(outline).encode()).hexdigest()[:16]
-
-
-def profile_text(profile: Profile) -> str:
-    """Format the table of blocks, followed by the costs of the update and the model's sizes."""
-    return as_text(block_table(profile)) + "\n".join(_about(profile))
 
 
 def block_table(profile: Profile) -> Table:

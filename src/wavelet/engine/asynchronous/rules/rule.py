@@ -123,7 +123,7 @@ class UpdateRule(ABC):
         """Reduce the updates' passes over memory, such as by using the fused kernel wherever the default rule would."""
         self._is_fused = True
         for copy in self.optimizers:
-            copy.fuse_steps()
+            copy.is_fused = True
 
     def separate(self) -> None:
         """Give each wave its own copy of the shared weights, since some are now trained. All waves must be idle."""
