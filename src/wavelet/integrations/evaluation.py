@@ -10,6 +10,7 @@ from torch import nn
 
 from wavelet._utils.blame import delegate
 from wavelet.engine.common.options import Tuning
+from wavelet.engine.common.validation import check_switch
 from wavelet.engine.evaluation.runtime import EvaluationRuntime
 from wavelet.integrations.recording import Recording
 from wavelet.integrations.summary import SUMMARY
@@ -114,6 +115,5 @@ def split_option(options: Mapping[str, Any]) -> tuple[bool, dict[str, Any]]:
     """
     engine_options = dict(options)
     is_fast = engine_options.pop(OPTION, True)
-    if not isinstance(is_fast, bool):
-        raise ValueError(f"{OPTION}={is_fast!r} makes no sense: use True or False.")
+    check_switch(OPTION, is_fast)
     return is_fast, engine_options

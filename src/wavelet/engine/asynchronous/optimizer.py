@@ -24,6 +24,7 @@ from wavelet.engine.optimizers import optimizer_step
 from wavelet.engine.optimizers.hyper_parameters import (
     HyperParameters,
     changed_entries,
+    cloned_value,
     read_hyper_parameters,
     same_value,
 )
@@ -109,7 +110,7 @@ class OptimizerCopy:
                     read.append(value)
                     state[name] = old
                 else:
-                    state[name] = _clone(value)
+                    state[name] = cloned_value(value)
             if state or before:
                 copy_of.state[mine] = state
         copy_all(written, read)
@@ -160,7 +161,7 @@ class OptimizerCopy:
         if hyper_parameters is self.applied:
             return
         for group, old, new in zip(self.optimizer.param_groups, self.applied, hyper_parameters, strict=False):
-            group.update({name: _clone(value) for name, value in changed_entries(old, new).items()})
+            group.update({name: cloned_value(value) for name, value in changed_entries(old, new).items()})
         self.applied = hyper_parameters
 
     def step(
@@ -266,7 +267,7 @@ class OptimizerCopy:
             entries = {name: value for name, value in group.items() if name != "params"}
             for name, value in changed_entries(applied, entries).items():
                 if name not in users or (name in applied and same_value(users[name], applied[name])):
-                    shown_group[name] = _clone(value)
+                    shown_group[name] = cloned_value(value)
 
     def state_bytes(self) -> int:
         """Return the size of all tensors in the optimizer's state."""
@@ -413,7 +414,3 @@ def _address(tensor: Tensor) -> int:
 
 def _fits(old: Tensor, new: Tensor) -> bool:
     return (old.shape, old.dtype, old.device) == (new.shape, new.dtype, new.device)
-
-
-def _clone(value: Any) -> Any:
-    return value.detach().clone() if isinstance(value, torch.Tensor) else value

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from wavelet.decisions.purpose import EVALUATION, TRAINING, Purpose
 from wavelet.engine.common.tool import Tool, Words, tool_of
-from wavelet.engine.common.validation import check_count
+from wavelet.engine.common.validation import check_count, check_switch
 from wavelet.engine.optimizers import UpdateSettings
 from wavelet.exchange import Choice
 from wavelet.optimizations.kernels.registry import KERNELS
@@ -143,9 +143,9 @@ class Tuning:
             "fast_products": fast_products,
         }
 
-        _check_switch("trim", trim)
+        check_switch("trim", trim)
         fused = _switch("fused", fused, default=not is_plain)
-        _check_switch("all_threads", all_threads)
+        check_switch("all_threads", all_threads)
         skip = _switch("skip", skip, default=trim and is_fast)
         # Kernels round differently, so they are on by default only where the plain loop's bits are given up anyway.
         changes_bits = skip or is_fast
@@ -193,13 +193,8 @@ def _switch(name: str, value: bool | None, *, default: bool) -> bool:
     """Return the user's setting, or the default for None."""
     if value is None:
         return default
-    _check_switch(name, value)
+    check_switch(name, value)
     return value
-
-
-def _check_switch(name: str, value: object) -> None:
-    if not isinstance(value, bool):
-        raise ValueError(f"{name}={value!r} makes no sense: use True or False.")
 
 
 @dataclass(frozen=True)

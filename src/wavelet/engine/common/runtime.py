@@ -235,7 +235,5 @@ class OneCall:
                 raise RuntimeError("another thread is in a call of this engine: use it from one thread at a time.")
             self._thread = threading.get_ident()
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._thread = None

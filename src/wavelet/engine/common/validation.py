@@ -51,8 +51,7 @@ def check(
         raise ValueError(f"waves={waves} is more than the limit of {MAX_WAVES}: two are usually best.")
     check_count("accumulate", accumulate)
     rule = rule_named(update)
-    if not isinstance(divide, bool):
-        raise ValueError(f"divide={divide!r} makes no sense: use True or False.")
+    check_switch("divide", divide)
     num_waves = waves if isinstance(waves, int) else 2
     if not divide and rule.whole_rounds and not rule.shares_weights and accumulate % num_waves:
         raise ValueError(
@@ -71,8 +70,7 @@ def check(
         raise ValueError(f"autocast={autocast} is not a lower precision: use torch.bfloat16 or torch.float16, or None.")
     if not _is_number_above_0(timeout):
         raise ValueError(f"timeout={timeout!r} makes no sense: use a number of seconds above 0.")
-    if not isinstance(compile, bool):
-        raise ValueError(f"compile={compile!r} makes no sense: use True or False.")
+    check_switch("compile", compile)
     every = AUTO_RESYNC if resync == "auto" else resync
     if update != "neighbour":
         every = None
@@ -97,6 +95,12 @@ def check_count(name: str, value: object) -> None:
     """Raise a ValueError unless the argument ``name`` is an integer of at least 1."""
     if not isinstance(value, int) or isinstance(value, bool) or value < 1:
         raise ValueError(f"{name}={value!r} makes no sense: use a whole number of at least 1.")
+
+
+def check_switch(name: str, value: object) -> None:
+    """Raise a ValueError unless the argument ``name`` is True or False."""
+    if not isinstance(value, bool):
+        raise ValueError(f"{name}={value!r} makes no sense: use True or False.")
 
 
 def check_objects(

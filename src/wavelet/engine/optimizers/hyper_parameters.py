@@ -19,7 +19,7 @@ def read_hyper_parameters(optimizer: Optimizer, before: HyperParameters | None =
     groups = optimizer.param_groups
     if before is not None and len(before) == len(groups) and all(map(_unchanged, groups, before)):
         return before
-    return tuple({name: _frozen(value) for name, value in group.items() if name != "params"} for group in groups)
+    return tuple({name: cloned_value(value) for name, value in group.items() if name != "params"} for group in groups)
 
 
 def changed_entries(old: dict[str, Any], new: dict[str, Any]) -> dict[str, Any]:
@@ -113,5 +113,6 @@ def _unchanged(group: dict[str, Any], before: dict[str, Any]) -> bool:
     )
 
 
-def _frozen(value: Any) -> Any:
+def cloned_value(value: Any) -> Any:
+    """Return a detached copy of a tensor, and any other value as it is."""
     return value.detach().clone() if isinstance(value, Tensor) else value

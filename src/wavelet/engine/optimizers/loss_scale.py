@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
 
 import numpy
@@ -52,8 +51,8 @@ class LossScale:
         """Return the reciprocal of the scale of ``wave``, rounded to float32."""
         return float(numpy.float32(1 / self._scales[wave]))
 
-    def updated(self, waves: Sequence[int], *, finite: bool) -> None:
-        """Grow or shrink the newest scale after an update that ``waves`` see next, as ``GradScaler.update`` does.
+    def updated(self, wave: int, *, finite: bool) -> None:
+        """Grow or shrink the newest scale after an update that ``wave`` sees next, as ``GradScaler.update`` does.
 
         ``finite`` says whether the update's gradient was free of infinities and NaNs.
         """
@@ -67,8 +66,7 @@ class LossScale:
                 grown = state["scale"] * state["growth_factor"]
                 state["scale"] = float(numpy.float32(grown)) if grown <= _LARGEST else state["scale"]
                 state[GROWTH_TRACKER] = 0
-        for wave in waves:
-            self._scales[wave] = state["scale"]
+        self.follow(wave)
 
     def follow(self, wave: int) -> None:
         """Make the next batch of ``wave`` use the newest scale."""

@@ -86,9 +86,11 @@ class Dag:
         self.layers, self.cluster = layers, cluster
         self.tasks: list[Task] = []
 
-    def add(self, kind: TaskKind, iteration: int, lane: int, seconds: float, after: Iterable[int]) -> int:
+    def add(
+        self, kind: TaskKind, iteration: int, lane: int, seconds: float, after: Iterable[int], size: float = 0.0
+    ) -> int:
         """Add a task, and return its index."""
-        self.tasks.append(Task(kind, iteration, lane, seconds, tuple(after)))
+        self.tasks.append(Task(kind, iteration, lane, seconds, tuple(after), size))
         return len(self.tasks) - 1
 
     def fetch(self, iteration: int, after: Iterable[int]) -> list[int]:
@@ -125,14 +127,12 @@ class Dag:
     def exchange(self, iteration: int, size: float, after: Iterable[int]) -> int:
         """Add an all-reduce of ``size`` bytes, and return its index."""
         seconds = self.cluster.all_reduce_seconds(size)
-        self.tasks.append(Task("exchange", iteration, NETWORK, seconds, tuple(after), size))
-        return len(self.tasks) - 1
+        return self.add("exchange", iteration, NETWORK, seconds, after, size)
 
     def half_exchange(self, iteration: int, size: float, after: Iterable[int]) -> int:
         """Add a reduce-scatter or an all-gather of ``size`` bytes, as half of an all-reduce, and return its index."""
         seconds = self.cluster.all_reduce_seconds(size) / 2
-        self.tasks.append(Task("exchange", iteration, NETWORK, seconds, tuple(after), size / 2))
-        return len(self.tasks) - 1
+        return self.add("exchange", iteration, NETWORK, seconds, after, size / 2)
 
     def send(self, iteration: int, size: float, others: int, after: Iterable[int], *, to_first: bool = False) -> int:
         """Add an exchange in which each rank sends ``size`` bytes to ``others`` ranks, and return its index.
@@ -144,8 +144,7 @@ class Dag:
         counted = sent / cluster.sent_bytes(1) if sent else 0.0  # the size of an all-reduce with equal traffic
         seconds = others * cluster.ranks_per_host * cluster.inter.seconds(size) if sent else 0.0
         seconds = max(seconds, cluster.cpu_seconds(counted))
-        self.tasks.append(Task("exchange", iteration, NETWORK, seconds, tuple(after), counted))
-        return len(self.tasks) - 1
+        return self.add("exchange", iteration, NETWORK, seconds, after, counted)
 
     def exchanges(self, iteration: int, buckets: Sequence[SimulatedBucket], backward_done: dict[int, int]) -> list[int]:
         """Add an all-reduce for each bucket once it is complete. Return a list with the last one's index, if any.

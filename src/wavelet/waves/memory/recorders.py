@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from itertools import pairwise
 
@@ -82,15 +82,11 @@ class BytesRecorder(Watcher):
     @contextmanager
     def recording(self, *, hooked: bool = True) -> Iterator[None]:
         """Wrap the whole step. With ``hooked=False``, the caller must pass each parameter to `count` itself."""
-        hooks = [
-            weight.register_post_accumulate_grad_hook(self.count) for weight in self._trainable(self._model) if hooked
-        ]
-        try:
+        with ExitStack() as hooks:
+            for weight in self._trainable() if hooked else ():
+                hooks.enter_context(weight.register_post_accumulate_grad_hook(self.count))
             with self._heap:
                 yield
-        finally:
-            for hook in hooks:
-                hook.remove()
 
     def starts(self, block: int) -> None:
         self._nodes[block - 1] = _nodes_so_far()
@@ -131,14 +127,14 @@ class BytesRecorder(Watcher):
             gradients=tuple(self._gradients),
             rising=tuple(max(peak, 0) + self._batch_bytes + built for peak, built in zip(rising, graph, strict=True)),
             falling=tuple(max(falling[position], 0) + fixed for position in range(self._num_blocks)),
-            turn=max(falling[self._num_blocks], 0) + NODE_BYTES * len(self._trainable(self._model)),
+            turn=max(falling[self._num_blocks], 0) + NODE_BYTES * len(self._trainable()),
         )
 
     def _graph(self) -> list[int]:
         """Return the size of the autograd graph itself at the end of each block, which torch's allocator misses."""
         first, *later = self._nodes
         made = [max(number - first, 0) for number in later]
-        whole = (made[-1] + len(self._trainable(self._model))) * NODE_BYTES  # each parameter has a node too
+        whole = (made[-1] + len(self._trainable())) * NODE_BYTES  # each parameter has a node too
         return [whole * number // max(made[-1], 1) for number in made]
 
     def _move(self, place: int) -> None:
@@ -151,9 +147,8 @@ class BytesRecorder(Watcher):
         if self._gradients_stay and id(parameter) not in self._had_gradient and parameter.grad is not None:
             self._heap.discount(bytes_of(parameter.grad))
 
-    @staticmethod
-    def _trainable(model: nn.Module) -> list[nn.Parameter]:
-        return [parameter for parameter in model.parameters() if parameter.requires_grad]
+    def _trainable(self) -> list[nn.Parameter]:
+        return [parameter for parameter in self._model.parameters() if parameter.requires_grad]
 
 
 def _nodes_so_far() -> int:

@@ -211,7 +211,7 @@ class UpdateRule(ABC):
                 with torch.no_grad():
                     self.after_update(wave)
         if self.loss_scale is not None:
-            self.loss_scale.updated([wave], finite=gradients is not None)
+            self.loss_scale.updated(wave, finite=gradients is not None)
         self.exchange.updated(wave)
 
     def fold(self, wave: int, indexes: Sequence[int]) -> Gradients:

@@ -116,7 +116,7 @@ class Updater:
 
     def _end_update(self, *, is_finite: bool) -> None:
         if self.scale is not None:
-            self.scale.updated([0], finite=is_finite)
+            self.scale.updated(0, finite=is_finite)
             self.scale.publish()
         if self._ranks is not None:
             self._ranks.updated()
