@@ -30,7 +30,6 @@ class Contents:
 
     Args:
         parts: The objects that were passed to `Checkpoints.save`, by name.
-        ranks: The ranks that save together.
         copy: Whether to copy the tensors to the CPU, so that training can go on while they are written.
 
     Raises:
@@ -82,10 +81,6 @@ class Contents:
 
 class Found:
     """The contents of an opened checkpoint for this rank.
-
-    Args:
-        stored: The reader of the checkpoint's tensors.
-        ranks: The ranks that load together.
 
     Raises:
         CheckpointError: The checkpoint cannot be read.

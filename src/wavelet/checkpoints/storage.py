@@ -41,7 +41,6 @@ def write(path: Path, tensors: Callable[[], dict[str, Tensor]], ranks: SavingRan
         path: The checkpoint's folder, which is created if necessary.
         tensors: A function that returns the tensors, by names that no other rank uses. The writer thread calls it, so
             it may block.
-        ranks: The ranks that save together.
     """
     executor = ThreadPoolExecutor(1, thread_name_prefix="checkpoint")
     try:

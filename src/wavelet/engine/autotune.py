@@ -163,11 +163,7 @@ def profile_with(
 
 
 def merged(profiles: dict[int, Profile], smaller: Smaller | None) -> Profile:
-    """Merge profiles of the same blocks, keeping the timing of each wave count and the largest memory sizes.
-
-    ``profiles`` holds a profile for each number of waves. ``smaller`` is the number of samples and the peak bytes of a
-    second, smaller batch, or None if there is no such measurement.
-    """
+    """Merge profiles of the same blocks, keeping the timing of each wave count and the largest memory sizes."""
     first = profiles[min(profiles)]
     timings: dict[int, Timing] = {}
     bytes_ = first.bytes

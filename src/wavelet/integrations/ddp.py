@@ -44,10 +44,7 @@ _HONOURED = {
 
 
 def obstacle_in(arguments: Mapping[str, Any], model: nn.Module | None, *, has_hook: bool) -> str:
-    """Name what only DDP itself can do, given its arguments; empty if the engine can take its place.
-
-    ``has_hook`` says whether the user has asked for a DDP communication hook.
-    """
+    """Name what only DDP itself can do, given its arguments; empty if the engine can take its place."""
     if has_hook:
         return "a DDP communication hook"
     if model is not None and ignores_parameters(model):

@@ -156,10 +156,7 @@ class ToolGradient:
     def backward_many(
         self, batches: Sequence[Any], computes: Sequence[Compute], *, scales: Sequence[Tensor], sync: bool
     ) -> list[Computed]:
-        """Like `backward`, for the batches of one update, which may overlap.
-
-        ``scales`` holds the factor for each batch's gradient.
-        """
+        """Like `backward`, for the batches of one update, which may overlap."""
         with self._expecting(batches, computes) as calls:
             steps = self.engine.backward_many(batches, scale=scales, sync=sync)
         self._is_synchronized = sync

@@ -18,10 +18,7 @@ _TYPES = {"bool": bool, "int": int, "str": str, "Literal['auto']": Literal["auto
 
 
 def declare_options(constructor: Callable[..., None], *, without: Collection[str]) -> None:
-    """Name the engine's options in the signature of a constructor that ends in ``**options``.
-
-    ``without`` names the options to leave out.
-    """
+    """Name the engine's options in the signature of a constructor that ends in ``**options``."""
     declared = [Parameter(OPTION, Parameter.KEYWORD_ONLY, default=True, annotation=bool)]
     for option in inspect.signature(Wavelet).parameters.values():
         alternatives = option.annotation.split(" | ")

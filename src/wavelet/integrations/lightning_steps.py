@@ -40,7 +40,6 @@ class LightningSteps:
        it, and the ranks synchronize only afterwards.
 
     Args:
-        options: The keyword arguments of `wavelet.Wavelet`.
         is_overridden: Lightning's function that tells whether a module or callback overrides the named hook.
         stack: The caller closes this stack when training ends, which removes the hooks.
         is_unedited: Whether the launcher has turned Wavelet on, so that the step's side effects must not repeat.

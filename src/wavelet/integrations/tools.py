@@ -74,10 +74,7 @@ def stand_aside(options: Mapping[str, Any], obstacle: str) -> None:
 
 
 def report_obstacle(obstacle: str, options: Mapping[str, Any], log: ScheduleLog, *, is_unedited: bool) -> None:
-    """Say that a trainer runs without an engine. That is never an error in a script that the launcher has patched.
-
-    ``log`` notes the obstacle for the launcher's summary.
-    """
+    """Say that a trainer runs without an engine. That is never an error in a script that the launcher has patched."""
     if not is_unedited:
         stand_aside(options, obstacle)
     log.note_obstacle(obstacle, options)

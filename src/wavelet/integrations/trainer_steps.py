@@ -63,7 +63,6 @@ class _Collected(NamedTuple):
     """A batch whose gradient is yet to be computed.
 
     Args:
-        inputs: The batch.
         compute: The function that computes the loss of the batch or of a microbatch.
         metrics: The TRL metrics of the batch, which ``compute`` fills in.
         scale: The factor of the batch's gradient.
@@ -118,7 +117,6 @@ class TrainerSteps:
 
     Args:
         trainer: A Trainer with `WaveletMixin`.
-        options: The keyword arguments of `wavelet.Wavelet`.
         buffers: Broadcasts the model's buffers to all ranks whenever DistributedDataParallel would.
     """
 

@@ -89,7 +89,6 @@ class Forward:
     each batch once (see `Counts`).
 
     Args:
-        device: The device that runs the forwards.
         buffers: The snapshot of the buffers to start from. Each forward updates it.
         user_state: Tracks the user's model and optimizer, and receives the buffers and attributes that a forward
             replaces.

@@ -25,7 +25,6 @@ def refuse_hidden_state(model: nn.Module, but: Collection[nn.Module] = ()) -> It
     rotary angles) is not state. A compiled forward cannot be observed, so there every tensor counts as read.
 
     Args:
-        model: The model whose forward runs.
         but: The submodules to exempt.
 
     Raises:

@@ -32,8 +32,6 @@ class Memory:
     Args:
         request: The user's budget or plan, or None.
         waves: The waves whose forwards are gated.
-        rule: The update rule, which determines the memory of an update.
-        device: The device on which the waves run.
     """
 
     def __init__(self, request: Request | None, waves: WaveGroup, rule: UpdateRule, device: Device) -> None:

@@ -43,7 +43,6 @@ class OptimizerCopy:
     """A copy of the user's optimizer that updates another set of parameters.
 
     Args:
-        original: The user's optimizer.
         theirs: The user's parameters, in the order of ``model.parameters()``.
         own: The parameters that this copy updates, in the same order.
         predicts: Whether this copy's steps are only predictions. Post-step hooks, which may count steps, are then off.
@@ -245,7 +244,6 @@ class OptimizerCopy:
         """Share this copy's state objects with the user's optimizer, and pass on group entries that steps changed.
 
         Args:
-            original: The user's optimizer.
             wanted: The user's current hyperparameters. A change that has not been applied yet is not overwritten.
         """
         back: Mapped = {id(own): theirs for theirs, own in zip(self._theirs, self.own, strict=True)}
@@ -296,7 +294,6 @@ def _clip(parameters: Sequence[nn.Parameter], largest: float, *, copies: bool) -
     """Clip bitwise like ``clip_grad_norm_`` and return the norm, which for sharded parameters spans all ranks.
 
     Args:
-        parameters: The parameters whose ``.grad`` is clipped.
         largest: The maximum norm, or infinity for no clipping.
         copies: Whether to replace the gradients by clipped copies instead of modifying them.
     """

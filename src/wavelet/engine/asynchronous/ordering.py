@@ -63,8 +63,6 @@ class OrderedTurns(Turns):
         """Wait as `Turns.wait` does; the caller's thread lends the recomputation lock meanwhile.
 
         Nothing may recompute inside an autocast, so with ``casting`` this also returns when a wave asks for the lock.
-
-        ``ready`` is the condition to wait for, and ``describe`` returns its description for the message of a timeout.
         """
 
         def over() -> bool:

@@ -66,7 +66,6 @@ class Profiler:
     Args:
         waves: The waves, whose batches are watched one at a time.
         rule: The update rule, which determines the memory of an update.
-        device: The device on which the waves run.
         blocks: The names of the modules that start each block after the first, or None to find them automatically.
         coarse: Whether to treat the model as one block, because its submodules cannot be hooked.
     """
@@ -117,7 +116,6 @@ class Profiler:
 
         Args:
             wave: The wave, which must have run a batch already.
-            batch: The wave's next batch.
             updates: Whether an update follows.
             first: Whether that update is the wave's first, which initializes lazy state.
         """

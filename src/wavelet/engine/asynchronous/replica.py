@@ -152,8 +152,6 @@ def make_replicas(
     """Return independent copies of ``model`` that keep its ties, frozen weights, modes, hooks and attributes.
 
     Args:
-        model: The user's model.
-        count: The number of copies.
         replicate: A function that builds a fresh model of the same structure, if ``copy.deepcopy`` cannot copy it.
         compile: Whether to compile each copy's forward.
 

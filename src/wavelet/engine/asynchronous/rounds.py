@@ -20,12 +20,7 @@ _ALTERNATING_PARAMETERS = (
 
 
 class Rounds:
-    """Counts the submitted parts, and says which wave runs the next and whether an update follows it.
-
-    Args:
-        rule: The update rule, which defines the rounds.
-        hyper_parameters: The user's current hyperparameters.
-    """
+    """Counts the submitted parts, and says which wave runs the next and whether an update follows it."""
 
     def __init__(self, rule: UpdateRule, hyper_parameters: HyperParameters) -> None:
         self._rule = rule

@@ -271,10 +271,6 @@ class ReplicaRuntime(Runtime):
         return self.memory.plan if self.waves else None if request is None else request.plan
 
     def drain(self) -> None:
-        """Wait for every submitted backward; ``model`` and ``optimizer`` then hold the newest state.
-
-        An open round stays open. Draining changes no later result.
-        """
         with self._lifecycle.call():
             if not self._is_undecided():
                 self._lifecycle.check_open()

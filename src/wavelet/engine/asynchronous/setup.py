@@ -119,9 +119,6 @@ class ReplicaSync(ExchangeRuntime):
     """Answers an exchange's calls on behalf of the waves and their update rule.
 
     Args:
-        waves: The waves that train the replicas.
-        rule: The update rule, which owns the weights and the summed gradients.
-        device: The device on which the waves run.
         buffers: The model's buffers as the last forward left them.
         embeddings: The indexes of the parameters that are sent by rows.
         bounded: Whether there is a memory budget.
@@ -179,7 +176,6 @@ class ReplicaSync(ExchangeRuntime):
         return self._device.running(wave)
 
     def wait_until(self, number: int, ready: Callable[[], bool]) -> None:
-        """Block a wave's thread until ``ready()``, or raise if a failure means that batch ``number`` cannot finish."""
         self._waves.turns.wait_in_wave(lambda: number, ready)
 
     def notify_waiters(self) -> None:
@@ -189,7 +185,6 @@ class ReplicaSync(ExchangeRuntime):
         return self._embeddings
 
     def add_gradient_listener(self, wave: int, listener: Callable[[int], None]) -> None:
-        """Call ``listener`` with a parameter's index whenever a backward of ``wave`` has accumulated its gradient."""
         if self._has_runners:
             self._waves[wave].listener = listener
         else:

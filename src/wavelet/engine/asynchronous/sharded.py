@@ -33,7 +33,6 @@ class ShardedReplica(Replica):
     Args:
         model: The wave's copy of the sharded model.
         ranks: The process group for collectives inside updates. All waves share it, since updates run one at a time.
-        timeout: The seconds to wait for an unresponsive rank.
     """
 
     def __init__(self, model: nn.Module, ranks: dist.ProcessGroup, timeout: float) -> None:
@@ -44,7 +43,6 @@ class ShardedReplica(Replica):
         send_both_ways(model, self._group, timeout)
 
     def set_modes(self, *, training: list[bool], trainable: list[bool]) -> None:
-        """Set each module's mode from ``training``, and each parameter's ``requires_grad`` from ``trainable``."""
         super().set_modes(training=training, trainable=trainable)
         for parameter, requires_grad in zip(self._dtensors, trainable, strict=True):
             parameter.requires_grad_(requires_grad)

@@ -62,7 +62,6 @@ def check_parts(
         model: The replica of an idle wave.
         part: The whole batch that is being divided, with at least two samples.
         samples: The helper that locates and selects the batch's samples.
-        device: The device that runs the check.
         known: The findings from an earlier batch, if any. With them, no error is raised, since it would end a run
             midway, and no warning is repeated.
 
@@ -106,8 +105,6 @@ def check_counters(
 
     The arguments are those of `check_parts` and `find_counts`. The result is None if the forward fails with so few
     samples.
-
-    ``begun`` holds the counters' values from before any forward initialized them.
     """
     if is_sharded(model):  # a sharded model cannot be copied
         return None
@@ -246,9 +243,6 @@ class _SameNoise(TorchDispatchMode):
     """Gives every sample the same random numbers, whatever else is in the batch, and preserves the random state.
 
     Draws for the batch as a whole, such as a permutation of its samples, are left unchanged.
-
-    Args:
-        samples: The number of samples in the batch.
     """
 
     def __init__(self, samples: int) -> None:

@@ -42,16 +42,13 @@ class StepInFlight(Step):
         turns: Lets `wait` block until a wave is done, and knows which batches a failure has ended.
         hook_lock: The lock that an update with hooks needs. A loss that waits for this step releases it meanwhile.
         single: The names of the outputs that do not have an entry for each sample.
-
-    Attributes:
-        number: The batch's number, from 0.
     """
 
     def __init__(
         self, number: int, parts: Sequence[SubmittedPart], turns: Turns, hook_lock: HookLock, single: Collection[str]
     ) -> None:
         self.number = number
-        self._single = single  # the names of outputs that are not per sample
+        self._single = single
         self._parts = parts
         self._last = parts[-1].task.number
         self._turns = turns
@@ -59,11 +56,7 @@ class StepInFlight(Step):
 
     @property
     def loss(self) -> float:
-        """The unscaled loss of the whole batch, which may be ``nan``. Reading it waits only for the forward.
-
-        Raises:
-            LostBatchError: The batch was lost in a failure, which is the error's cause.
-        """
+        """The unscaled loss of the whole batch, which may be ``nan``. Reading it waits only for the forward."""
         self._raise_if_lost()
         losses = [
             (part.task.share.size, part.loss.item()) for part in self._parts if part.loss and part.task.share.size
@@ -91,20 +84,13 @@ class StepInFlight(Step):
 
     @property
     def grad_norm(self) -> float | None:
-        """The norm of the gradient in the update that the batch ends, before clipping. Waits for that update.
-
-        It is None if the batch does not end an update, or without ``clip_grad_norm``, since it is then not computed.
-
-        Raises:
-            LostBatchError: The batch was lost in a failure, which is the error's cause.
-        """
+        """Wait for the update that the batch ends, if any, and return its gradient norm."""
         self.wait()
         norm = self._parts[-1].task.grad_norm
         return None if norm is None else norm.item()
 
     @property
     def done(self) -> bool:
-        """Whether `wait` would return at once."""
         return all(part.task.done for part in self._parts)
 
     def wait(self) -> None:
@@ -114,7 +100,6 @@ class StepInFlight(Step):
         batches calls the engine again.
 
         Raises:
-            LostBatchError: The batch was lost in a failure, which is the error's cause.
             NoProgressError: No wave has made progress for the engine's ``timeout`` seconds.
         """
         with nullcontext() if self.done else self._hook_lock.lent():

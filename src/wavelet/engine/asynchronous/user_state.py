@@ -35,7 +35,6 @@ class UserState:
     guarded, so that using one drains the engine.
 
     Args:
-        model: The user's model.
         optimizer: The user's optimizer, or a wrapper that combines several.
         newest: A bound method that publishes the newest state or raises. It is called when the model or the optimizer
             is used between two drains, and is held by a weak reference.

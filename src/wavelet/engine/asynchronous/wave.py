@@ -220,8 +220,6 @@ class WaveGroup:
 
     Args:
         replicas: One replica per wave.
-        rule: The update rule that consumes the waves' gradients.
-        device: The device on which the waves run.
         timeout: The seconds without progress after which a wait raises.
     """
 

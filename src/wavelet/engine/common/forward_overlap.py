@@ -14,10 +14,7 @@ OVERLAPPING = Optimization("overlap with the next forward", is_on=True)
 
 
 def turned_off(cause: str, remedy: str = "") -> Optimization:
-    """Return the line of ``explain()`` for an update that is finished within its call.
-
-    ``cause`` says why the update does not overlap the next forward, and ``remedy`` is any advice on changing that.
-    """
+    """Return the line of ``explain()`` for an update that is finished within its call."""
     return Optimization(OVERLAPPING.name, False, cause, remedy)
 
 

@@ -118,9 +118,7 @@ class Tuning:
         With ``is_plain``, the defaults keep results bitwise equal to the plain loop's. ``bounded`` says that there is a
         memory budget. ``wants_fast_path`` turns the fast path on by default even if batches are never split.
 
-        The other arguments are those of `wavelet.Wavelet`, as the user gave them. Among these, ``divide`` says whether
-        batches may be split, ``fused`` whether the optimizer's fused kernel is used, and ``all_threads`` whether a
-        forward or backward that runs alone takes all threads.
+        The other arguments are those of `wavelet.Wavelet`, as the user gave them.
 
         Raises:
             ValueError: An argument is invalid; the message names the first.

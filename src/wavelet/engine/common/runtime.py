@@ -88,10 +88,6 @@ class Runtime(ABC):
         return [self.step(batch) for batch in batches]
 
     def backward_many(self, batches: Sequence[Any], scales: Sequence[float | Tensor], *, sync: bool) -> list[Step]:
-        """Call `backward` for each batch, whose gradient is multiplied by its entry in ``scales``.
-
-        With ``sync``, ``.grad`` is averaged over the ranks afterwards.
-        """
         return [self.backward(batch, scale, sync=sync) for batch, scale in zip(batches, scales, strict=True)]
 
     def gains_from_many(self, batch: Any) -> bool:

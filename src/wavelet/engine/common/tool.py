@@ -33,6 +33,7 @@ class Tool:
     """The hooks of a training framework. The defaults suit the user's own loop, and an integration overrides them.
 
     Attributes:
+        words: The advice in the engine's error messages, in the framework's terms.
         shares_attributes: Whether forwards use the attributes of the user's modules, and not a replica's copies. This
             applies to attributes other than parameters, buffers and submodules.
         wants_fast_path: Whether the fast path is on by default even if the integration's options keep batches whole.

@@ -38,9 +38,7 @@ def check(
 ) -> UpdateSettings:
     """Validate the numeric and boolean arguments, and return the settings of the update rule.
 
-    The arguments are those of `wavelet.Wavelet`. Among them, ``accumulate`` is the number of batches per update, and
-    ``divide`` says whether batches may be split. Under ``update="neighbour"``, ``resync`` is the number of updates
-    after which a wave averages its weights with the previous wave's, or ``"auto"``, or None for never.
+    The arguments are those of `wavelet.Wavelet`.
 
     Raises:
         ValueError: An argument is invalid; the message names the first.
@@ -114,8 +112,7 @@ def check_objects(
 ) -> None:
     """Refuse objects of the wrong kind, and schedulers that the engine cannot step.
 
-    The arguments are those of `wavelet.Wavelet`. Among them, ``after_update`` is an optional callback that gets the
-    model after each update, and ``replicate`` is an optional function that builds a fresh model for a replica.
+    The arguments are those of `wavelet.Wavelet`.
 
     Raises:
         ValueError: An object is invalid; the message names it.
@@ -195,7 +192,6 @@ def check_sharded(exchange: object, unknown: Mapping[str, object]) -> None:
     """Raise a ValueError for an option that a model sharded by ``fully_shard`` does not support.
 
     Args:
-        exchange: The value of ``exchange=``.
         unknown: The unsupported options, by name, with the values that the user gave.
     """
     if exchange is not None:

@@ -24,7 +24,6 @@ def largest_stable(
 
     Args:
         update: The name of the update rule; ``"synchronous"`` is the plain loop.
-        waves: The number of waves.
         momentum, dampening, nesterov: The arguments of ``torch.optim.SGD``.
     """
     step = partial(_sgd, momentum, dampening, nesterov)
@@ -39,8 +38,6 @@ def contraction(update: str, waves: int, rate: float, step: Step | None = None) 
     """Return the factor by which a round shrinks the distance to the minimum; above 1 the rule diverges.
 
     Args:
-        update: The name of the update rule.
-        waves: The number of waves.
         rate: The learning rate times the curvature.
         step: The optimizer's step function. The default is SGD without momentum.
     """

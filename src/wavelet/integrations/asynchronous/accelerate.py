@@ -36,9 +36,6 @@ class AsynchronousLoop(Tool):
     The user's loop calls forward and backward separately, but ``engine.step`` runs both. So the step runs in a
     greenlet, which pauses after the forward until ``accelerator.backward`` supplies the loss.
 
-    Attributes:
-        words: The advice in the engine's error messages, in Accelerate's terms.
-
     Raises:
         ValueError: The accelerator asks for something that the update rule cannot do.
     """

@@ -36,9 +36,6 @@ class AsynchronousLightningSteps(Tool):
     Args:
         is_overridden: Lightning's function that tells whether a module overrides the named hook.
 
-    Attributes:
-        words: The advice in the engine's error messages, in Lightning's terms.
-
     Raises:
         ValueError: The module or the Trainer asks for something that the update rule cannot do.
     """

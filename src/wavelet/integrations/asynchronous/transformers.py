@@ -42,7 +42,6 @@ class AsynchronousTrainerSteps(Tool):
     Attributes:
         is_trying: Whether the loss is running for a check on a copy of the model, so that nothing is logged.
         norm: A function that returns the last gradient norm; None while the loss runs.
-        words: The advice in the engine's error messages, in the Trainer's terms.
 
     Raises:
         ValueError: The Trainer asks for something that the update rule cannot do.

@@ -112,10 +112,7 @@ class FrameworkPatch:
 
 @contextmanager
 def with_class(instance: Any, kind: type, patch: FrameworkPatch) -> Iterator[None]:
-    """Give a trainer or a strategy a subclass with Wavelet's mixin, and the attributes that this sets up.
-
-    ``instance`` is the trainer or strategy, and ``kind`` is the subclass that it has until the context ends.
-    """
+    """Temporarily give a trainer or a strategy ``kind``, a subclass with Wavelet's mixin, and its attributes."""
     own_class, own_names = type(instance), set(vars(instance))
     instance.__class__ = kind
     instance._set_up_wavelet(patch.options, is_unedited=patch.is_unedited)

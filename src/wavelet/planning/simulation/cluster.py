@@ -36,7 +36,6 @@ def all_reduce_seconds(algorithm: Algorithm, num_ranks: int, size: float, link: 
     Args:
         algorithm: A ``"ring"`` makes 2(N−1) steps of S/N bytes, and takes 2(N−1)(α + S/(N·B)). A ``"tree"`` sends the
             whole sum up and down a binary tree, and takes 2⌈log₂ N⌉(α + S/B).
-        num_ranks: The number of ranks.
         size: The bytes that each rank contributes.
         link: The network link that each rank has.
     """
@@ -58,7 +57,6 @@ def two_level_seconds(
 
     Args:
         algorithm: The all-reduce algorithm among the hosts.
-        num_hosts: The number of hosts.
         ranks_per_host: The number of ranks on each host, r.
         size: The bytes that each rank contributes, S.
         inter: The link between hosts.

@@ -54,7 +54,6 @@ class ClusterFile:
     """The parsed contents of a cluster file.
 
     Args:
-        cluster: The hosts and their links.
         bucket_bytes: The size at which a bucket of gradients is closed.
         model: The layer costs, or None if the file has no ``[model]``.
         name: The model's name.

@@ -65,7 +65,6 @@ def simulate_strategy(strategy: SimulatedStrategy, layers: Layers, cluster: Clus
 
     Args:
         layers: The layer costs with the strategy's number of waves.
-        cluster: The hosts and their links.
         alone: The seconds per iteration of the plain loop on one rank of speed 1.
     """
     cycle = math.lcm(strategy.period, strategy.waves)
@@ -104,13 +103,7 @@ def simulate_strategy(strategy: SimulatedStrategy, layers: Layers, cluster: Clus
 def compare(
     strategies: Sequence[SimulatedStrategy], layers_for: LayersFor, cluster: Cluster, alone: float
 ) -> list[Outcome]:
-    """Simulate every strategy on one cluster.
-
-    Args:
-        layers_for: A function that returns the layer costs under a strategy.
-        cluster: The hosts and their links.
-        alone: The seconds per iteration of the plain loop on one rank of speed 1.
-    """
+    """Simulate every strategy on one cluster."""
     return [simulate_strategy(strategy, layers_for(strategy), cluster, alone) for strategy in strategies]
 
 

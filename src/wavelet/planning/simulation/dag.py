@@ -113,7 +113,6 @@ class Dag:
         Args:
             after: The index of the forward's task.
             ends: The numbers of finished layers at which a task ends. The last task always ends after all layers.
-            lane: The lane that runs the backward.
             share: The fraction of the batch that this backward covers.
         """
         left = [0.0, *self.layers.left()]

@@ -104,7 +104,6 @@ def rates(layers: Layers, cluster: Cluster, num_stages: int) -> dict[str, float]
     end. As with gloo, no communication overlaps with computation.
 
     Args:
-        layers: The costs of one rank's batch.
         cluster: A cluster whose number of ranks is a multiple of ``num_stages``.
         num_stages: The number of ranks that one copy of the model needs.
     """
@@ -173,7 +172,6 @@ def epochs_to_pay(
     of data parallelism, and SU the speedup of a pipeline.
 
     Args:
-        layers: The costs of one rank's batch.
         cluster: The cluster of N ranks.
         num_stages: The number of stages in a pipeline, M.
         all_efficient: The efficiency of data parallelism on all ranks, SE(N).

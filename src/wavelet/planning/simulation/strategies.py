@@ -182,7 +182,6 @@ def fast_waves(workload: Workload, num_waves: int, bucket_bytes: float, *, predi
 
     Args:
         workload: A batch as measured under the default, synchronous rule.
-        bucket_bytes: The size at which a bucket of gradients is closed.
         predicts: Whether the waves divide each batch, and all but the last send a coarse gradient for a prediction.
             The time that packing it takes is left out.
     """
@@ -240,7 +239,6 @@ def waves(num_waves: int, bucket_bytes: float, interlock: Interlock | None = Non
 
     Args:
         num_waves: The number of batches in flight.
-        bucket_bytes: The size at which a bucket of gradients is closed.
         interlock: The layers at which a forward waits for earlier batches, or None if it never waits.
     """
 
@@ -279,7 +277,6 @@ def local(period: int, name: str | None = None, mix: Mix = Dag.exchange, *, wait
 
     Args:
         period: The number of iterations between two exchanges.
-        name: The strategy's name in tables.
         mix: A function that adds the exchange of weights, by default an all-reduce.
         waits: Whether the next iteration waits for the exchange.
     """
@@ -305,7 +302,6 @@ def dream(period: int, name: str | None = None, mix: Mix = Dag.exchange, *, fill
 
     Args:
         period: The number of iterations in which every layer is exchanged at least once.
-        name: The strategy's name in tables.
         mix: A function that adds the exchange of weights, by default an all-reduce.
         fills: Whether layers are sent again in the link's idle time, provided that sending costs no compute time.
     """

@@ -36,13 +36,7 @@ def overhead_bytes(profile: Profile) -> int:
 
 
 def resting_bytes(profile: Profile, waves: int, update: str, accumulate: int) -> int:
-    """Return the bytes of replicas, optimizer states and buffers, and of what rule and exchange keep between updates.
-
-    Args:
-        profile: The profile, which has the size of one copy of each.
-        update: The name of the update rule.
-        accumulate: The number of batches per update.
-    """
+    """Return the bytes of replicas, optimizer states and buffers, and of what rule and exchange keep between updates."""
     weights, states, gradients = rule_named(update).holds(waves, accumulate)
     return (
         weights * (profile.parameter_bytes - profile.shared_bytes)

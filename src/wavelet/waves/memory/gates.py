@@ -30,7 +30,6 @@ class Passage(Watcher):
     and then waits under the lock. The thread that reaches the position then takes the lock too, and wakes the waiter.
 
     Args:
-        wave: The wave that runs the batch.
         interlock: The table of what the forward waits for before each block.
         ahead: The passages of the previous K−1 batches, for K waves, newest first. The first batches have fewer.
         turns: The object through which threads wait for each other.

@@ -96,9 +96,6 @@ class HeapRecord:
     It does not see libraries that allocate outside torch, nor, on a CPU, the freeing of memory that was allocated
     earlier. After the context exits, ``marks`` holds one entry per call of `mark`, and a last one named ``"end"``.
 
-    Args:
-        device: The device whose memory is recorded.
-
     Raises:
         ValueError: Another torch profiler is running.
     """

@@ -61,8 +61,6 @@ class BytesRecorder(Watcher):
     """Measures each block's memory. Run a whole step in this thread inside `recording`, and then read `result`.
 
     Args:
-        model: The model whose blocks are measured.
-        device: The device whose memory is measured.
         batch_bytes: The size of the batch, if it was on the device before the step.
         gradients_stay: Whether the gradients outlive the step, and therefore count as resting memory.
     """

@@ -53,7 +53,6 @@ def simulate(
         interlock: For each block, how many blocks the earlier batches' backwards must have finished before a forward
             starts that block.
         contention: The slowdown of work that overlaps other work.
-        num_batches: The number of batches to simulate.
         round_size: The number of batches after which all waves must be idle before the next forward; 0 for never.
     """
     return _Simulation(chain, interlock, contention, num_batches, round_size).run()

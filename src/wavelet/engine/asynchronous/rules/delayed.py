@@ -36,7 +36,6 @@ class Delayed(UpdateRule):
         return [OptimizerCopy(optimizer, user_parameters, own)]
 
     def kept(self) -> dict[str, Any]:
-        """Return the rule's own state for a checkpoint."""
         return {**super().kept(), "ever_trained": list(self._ever_trained)}
 
     def load_kept(self, kept: dict[str, Any]) -> None:

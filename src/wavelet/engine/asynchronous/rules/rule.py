@@ -33,11 +33,9 @@ class UpdateRule(ABC):
 
     Args:
         weights: Each wave's parameters, in the order of the user's ``model.parameters()``.
-        user_parameters: The parameters of the user's model.
         optimizer: The user's optimizer, which is copied.
         settings: The settings for accumulation, clipping and resynchronization.
         loss_scale: The scale of fp16 losses, if any.
-        device: The device on which the waves run.
 
     Attributes:
         newest: The index of the wave whose weights the user's model gets at a drain.
@@ -181,7 +179,6 @@ class UpdateRule(ABC):
         """Announce to the other ranks that the next update of ``wave`` is that of batch ``number``.
 
         Args:
-            wave: The wave that updates.
             number: The number of the update's last batch.
             count: The number of parts that this rank contributes.
             hyper_parameters: This rank's hyperparameters for the update.
