@@ -135,12 +135,6 @@ def is_check_copy(engine: Wavelet, model: nn.Module) -> bool:
     return not engine.runtime.trains(model)
 
 
-def last_norm(engine: Wavelet) -> float | None:
-    """Return the gradient norm of the latest update, before clipping. All waves must be idle."""
-    assert isinstance(engine.runtime, ReplicaRuntime)
-    return engine.runtime.last_norm()
-
-
 def end(engine: Wavelet, error: BaseException | None = None) -> None:
     """Close the engine. After an error on a single rank, first finish the updates that the framework has counted."""
     if error is not None and not has_other_ranks():  # other ranks may never come to these batches

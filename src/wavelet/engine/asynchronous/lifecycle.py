@@ -114,7 +114,8 @@ class Lifecycle:
             self.user_state.adopt()
             self._device.enter()
             self.running = True
-            self._waves.start()
+            for wave in self._waves.waves:
+                wave.start()
             self.user_state.guard()
 
     def settle(self) -> None:

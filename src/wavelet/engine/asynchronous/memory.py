@@ -130,10 +130,10 @@ class Memory:
         """Gate later batches by ``plan``. All waves must be idle."""
         is_new, self.plan = self.plan is None, plan
         self._watch_edges(plan)
-        if plan.waves > 1:
-            if is_new and plan.profile.num_blocks == 1:
+        if is_new and plan.waves > 1:
+            if plan.profile.num_blocks == 1:
                 warn(_one_block(plan), BudgetWarning)
-            if is_new and self._device.device.type == "cpu" and allocator_in_use() == "glibc":
+            if self._device.device.type == "cpu" and allocator_in_use() == "glibc":
                 _warn_of_glibc()
 
     def _watch_edges(self, plan: Plan) -> None:

@@ -96,7 +96,7 @@ class Wave:
 
     def start(self) -> None:
         """Start the thread, once. A single wave has nothing to overlap with and works in the caller's thread."""
-        if self._alone:
+        if self._alone or self.thread is not None:
             return
         self.thread = threading.Thread(target=self._run, name=f"wavelet {self.name}", daemon=True)
         self.thread.start()
@@ -273,12 +273,6 @@ class WaveGroup:
         doing = "; ".join(f"the {wave.name} {wave.doing}" for wave in self.waves)
         num_steps = max(wave.num_steps for wave in self.waves)
         return {"batches": num_steps, "doing": f"after submitting {num_steps} batches ({doing})"}
-
-    def start(self) -> None:
-        """Start the threads that do not run yet."""
-        for wave in self.waves:
-            if wave.thread is None:
-                wave.start()
 
     def finish(self) -> None:
         """Let the batches under way finish, if this thread may wait for them.

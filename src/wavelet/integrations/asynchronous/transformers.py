@@ -20,12 +20,13 @@ from wavelet._utils._torch.optimizers import as_step_of, mark_stepped
 from wavelet._utils.attributes import replaced_attributes
 from wavelet.devices.gradients import has_gradients
 from wavelet.engine import Wavelet
+from wavelet.engine.asynchronous.runtime import ReplicaRuntime
 from wavelet.engine.common.tool import Tool, ToolLoss, Words
 from wavelet.engine.optimizers import rule_named
 from wavelet.integrations import trl
 from wavelet.integrations.gradient import RecordedBatch
 from wavelet.integrations.recording import Recording
-from wavelet.integrations.tools import is_check_copy, last_norm, refuse_asynchronous, rule_of
+from wavelet.integrations.tools import is_check_copy, refuse_asynchronous, rule_of
 from wavelet.integrations.trainer_steps import is_defined_in, is_original, recording_logs, user_code
 from wavelet.model.loss import num_targets
 from wavelet.safety.state.user_code import UserCode
@@ -95,7 +96,8 @@ class AsynchronousTrainerSteps(Tool):
         self.norm = lambda: step.grad_norm
         if window < whole and trainer.accelerator.sync_gradients:
             self.engine.flush()  # the last update of an epoch has fewer batches
-            self.norm = partial(last_norm, self.engine)
+            assert isinstance(self.engine.runtime, ReplicaRuntime)
+            self.norm = self.engine.runtime.last_norm
         share = 1 / window
         if num_items is not None and num_items_in_batch is not None:
             share = self._num_averaging * num_items / (float(num_items_in_batch) or math.nan)

@@ -112,7 +112,7 @@ class FrameworkPatch:
 
 @contextmanager
 def with_class(instance: Any, kind: type, patch: FrameworkPatch) -> Iterator[None]:
-    """Temporarily give a trainer or a strategy ``kind``, a subclass with Wavelet's mixin, and its attributes."""
+    """Temporarily give a trainer or a strategy the class ``kind``, with the attributes that its mixin sets up."""
     own_class, own_names = type(instance), set(vars(instance))
     instance.__class__ = kind
     instance._set_up_wavelet(patch.options, is_unedited=patch.is_unedited)

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from wavelet.waves.memory.edges import WatchedForwards
-from wavelet.waves.memory.heap import Mark, record_heap
+from wavelet.waves.memory.heap import Mark, depth_first, record_heap
 from wavelet.waves.progress_events import Watcher
 
 _FORWARD_DONE = "forward_done"
@@ -142,16 +142,10 @@ def order_blocks(forward: Call, names: Iterable[str]) -> list[str]:
     Raises:
         ValueError: A named module is not called exactly once per step.
     """
-    calls = {call.name: number for number, call in enumerate(_all_calls(forward)) if call.is_only}
+    calls = {call.name: number for number, call in enumerate(depth_first(forward.children)) if call.is_only}
     for name in names:
         if name not in calls:
             raise ValueError(
                 f"blocks names {name!r}, which this batch did not call exactly once: name modules that run once a step."
             )
     return sorted(set(names), key=calls.__getitem__)
-
-
-def _all_calls(call: Call) -> Iterator[Call]:
-    for child in call.children:
-        yield child
-        yield from _all_calls(child)

@@ -36,7 +36,7 @@ def overhead_bytes(profile: Profile) -> int:
 
 
 def resting_bytes(profile: Profile, waves: int, update: str, accumulate: int) -> int:
-    """Return the bytes of replicas, optimizer states and buffers, and of what rule and exchange keep between updates."""
+    """Return the bytes of replicas, optimizer states and buffers, and what rule and exchange keep between updates."""
     weights, states, gradients = rule_named(update).holds(waves, accumulate)
     return (
         weights * (profile.parameter_bytes - profile.shared_bytes)

@@ -136,7 +136,7 @@ class HeapRecord:
         self._thread = None
         self._recording.close()
         if kind is None:
-            self.marks = _marks(_flattened(event_tree(self._profiler)), self._device)
+            self.marks = _marks(depth_first(event_tree(self._profiler)), self._device)
 
 
 def _marks(events: Iterator[Any], device: torch.device) -> list[Mark]:
@@ -168,10 +168,10 @@ def _marks(events: Iterator[Any], device: torch.device) -> list[Mark]:
     return marks
 
 
-def _flattened(events: list[Any]) -> Iterator[Any]:
-    """Yield ``events`` and their descendants, depth first."""
-    waiting = events[::-1]
+def depth_first(nodes: list[Any]) -> Iterator[Any]:
+    """Yield each of ``nodes``, such as a profiler's events, followed by the tree of its ``children``."""
+    waiting = nodes[::-1]
     while waiting:
-        event = waiting.pop()
-        yield event
-        waiting += event.children[::-1]
+        node = waiting.pop()
+        yield node
+        waiting += node.children[::-1]
