@@ -101,8 +101,6 @@ def compare(
     Args:
         systems: Factories of the training loops to compare, by name. A factory takes a model and an optimizer, and
             returns a context manager with ``step(batch)`` and ``drain()``.
-        model: The model, which is copied for every round of every system.
-        optimizer: The optimizer, which is copied with the model.
         replicate: Builds a fresh model, if the model cannot be deep-copied.
         batches: The batches to cycle through.
         seconds: The minimum duration of one round of one system.

@@ -27,7 +27,6 @@ class EvaluationStep(NamedTuple):
 
     Args:
         kind: Tells the step from the trainer's other steps, each of which has its own verdicts.
-        model: The module that the step evaluates.
         call: Runs the step on a batch, as the trainer would.
         code: Where the user's code is. The methods that it names as postponed are called once, after the step.
         surround: Returns a context for each call that may be repeated.

@@ -175,7 +175,6 @@ class OptimizerCopy:
 
         Args:
             gradients: One gradient per parameter. A parameter with None is not updated.
-            hyper_parameters: The user's hyperparameters for this update.
             clip_grad_norm: The maximum gradient norm. Infinity computes the norm without clipping, and None does
                 neither.
             keeps: Whether to clip copies, so that ``gradients`` stay unchanged.

@@ -31,7 +31,6 @@ class ShardedReplica(Replica):
     therefore need no common order, and their threads run independently on each rank.
 
     Args:
-        model: The wave's copy of the sharded model.
         ranks: The process group for collectives inside updates. All waves share it, since updates run one at a time.
     """
 

@@ -38,7 +38,6 @@ class WaveTask:
         batch: The number of the batch that the part belongs to.
         loss: The scaled loss to differentiate, or None if no backward is left to run.
         share: The part's weight in its update.
-        hyper_parameters: The hyperparameters for the update.
         updates: Whether this part is the last before its wave's weights are written.
         held: The batch and buffers, which are kept alive until the device has finished with them.
         watcher: The receiver of the backward and update events.

@@ -25,7 +25,6 @@ class Task(NamedTuple):
 
     Args:
         kind: The kind of work. An exchange starts when every rank is ready and the previous exchange has ended.
-        iteration: The index of the task's iteration.
         lane: The resource that runs the task, such as `NETWORK` or `COMPUTE`.
         seconds: The task's duration on a rank of speed 1 that does nothing else.
         after: The indexes of the earlier tasks that must end before this task starts.

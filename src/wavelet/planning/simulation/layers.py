@@ -114,7 +114,6 @@ def layers_of(profile: Profile, waves: int = 1, interlock: Interlock | None = No
     The time that the user's loop spends between two forwards counts as part of the first layer's forward.
 
     Args:
-        profile: The profile of one batch of a job.
         waves: The number of waves. The times are those of the nearest number that the profile has measured.
         interlock: The points at which a forward waits for earlier backwards, or None if the waves run freely.
     """

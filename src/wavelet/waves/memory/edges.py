@@ -26,7 +26,6 @@ class BlockEdges:
     that a checkpoint runs again in backward, do not.
 
     Args:
-        model: The model or replica to instrument.
         starts: The name of the module whose call starts each block; None for the first, which starts with the forward.
         paths: The number of calls to each module, for each profiled path through the model. A forward that exceeds all
             paths is reported. None disables that check.
