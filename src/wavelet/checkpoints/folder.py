@@ -69,11 +69,7 @@ class Folder:
         return whole, {step: found for step, found in flaws.items() if found is not None}
 
     def claim(self) -> None:
-        """Make the folder, and keep other processes from saving in it until `release`.
-
-        Raises:
-            ValueError: Another process saves in this folder. The message names that process.
-        """
+        """Make the folder, and keep other processes from saving in it until `release`."""
         self.path.mkdir(parents=True, exist_ok=True)
         self._lock = lock(self.path)
 

@@ -100,9 +100,9 @@ class Dag:
             last = [self.add("copy", iteration, INPUT, self.layers.copy, last)]
         return last
 
-    def forward(self, iteration: int, after: Iterable[int], *, lane: int = COMPUTE) -> int:
+    def forward(self, iteration: int, after: Iterable[int]) -> int:
         """Add the forward through all layers as one task, and return its index."""
-        return self.add("forward", iteration, lane, sum(self.layers.forward), after)
+        return self.add("forward", iteration, COMPUTE, sum(self.layers.forward), after)
 
     def backward(
         self, iteration: int, after: int, ends: Iterable[int], *, lane: int = COMPUTE, share: float = 1.0

@@ -33,11 +33,7 @@ class Mark:
 
 
 def record_heap(device: torch.device) -> HeapRecord | GpuHeapRecord:
-    """Return a context manager that records torch's allocations on ``device``.
-
-    Raises:
-        ValueError: Another profiler is running, or the GPU's allocator keeps no statistics.
-    """
+    """Return a context manager that records torch's allocations on ``device``."""
     return HeapRecord(device) if device.type == "cpu" else GpuHeapRecord(device)
 
 
