@@ -84,6 +84,14 @@ class Footprint:
             self.paths.append(path)
         self.measured.append((shapes, block_bytes))
 
+    def divide(self, blocks: tuple[str | None, ...]) -> None:
+        """Set the modules that start the blocks, before the first measurement."""
+        self.blocks = blocks
+
+    def note_seconds(self, size: int, seconds: BlockSeconds) -> None:
+        """Record the times of a microbatch of ``size`` elements."""
+        self.timed = size, seconds
+
     def seconds(self, size: float) -> BlockSeconds:
         """Estimate the seconds of a microbatch of ``size`` elements."""
         assert self.timed is not None

@@ -193,7 +193,7 @@ class Meter(CheckClock):
         # Hooks cannot follow the module calls of a model that is compiled or recomputes blocks.
         is_one_block = bool(step.recomputed) or self._model.is_compiled()
         if not footprint.blocks:
-            footprint.blocks = (None,) if is_one_block else self._find_blocks(footprint, step)
+            footprint.divide((None,) if is_one_block else self._find_blocks(footprint, step))
         num_blocks = len(footprint.blocks)
 
         recorder = BytesRecorder(module, num_blocks, self._device, _bytes_in(step.batch), gradients_stay=False)
@@ -203,7 +203,7 @@ class Meter(CheckClock):
         if footprint.timed is None or elements(shapes) > _RETIMING_FACTOR * footprint.timed[0]:
             clock = SecondsRecorder(num_blocks, self._device)
             self._run(footprint, step, clock, _timing(clock, threads))
-            footprint.timed = elements(shapes), clock.result()
+            footprint.note_seconds(elements(shapes), clock.result())
         footprint.add(shapes, recorder.result(), calls)
         self._device.give_back()  # the profiler's records would stay resident
 
