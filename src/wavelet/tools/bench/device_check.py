@@ -166,7 +166,7 @@ def check_device(job: Job, batches: Sequence[Any], rounds: int, tell: Callable[[
                     tell(f"That is left out: {error}")
                     del ways[name]
             tell(f"Running {precision}, {rounds} timed rounds.")
-            times = take_turns(ways, rounds, partial(_turn, ways, batches))
+            times = take_turns(ways, rounds, lambda name, _: ways[name].seconds(batches))
             for name, way in ways.items():
                 yield WayResult(
                     name,
@@ -187,10 +187,6 @@ def _fast_half() -> torch.dtype:
 
 def _relative_error(found: Tensor, wanted: Tensor) -> float:
     return float((found - wanted).norm() / wanted.norm())
-
-
-def _turn(ways: dict[str, _Way], batches: Sequence[Any], name: str, _: int) -> float:
-    return ways[name].seconds(batches)
 
 
 def _with_papers_rule(job: Job, dtype: torch.dtype | None) -> Wavelet:

@@ -16,14 +16,13 @@ import shutil
 import signal
 import subprocess
 import sys
-import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
-from wavelet._utils.termination import ENDING_SIGNALS, exiting_on_termination
+from wavelet._utils.interrupts import interrupts_later
+from wavelet._utils.termination import exiting_on_termination
 from wavelet._utils.text.quantities import bits_per_second
 
 INTERFACE = "eth0"
@@ -251,7 +250,7 @@ class Namespaces:
 
     def __exit__(self, *_: object) -> None:
         try:
-            with _unless_interrupted():
+            with interrupts_later():
                 self._remove_all()
                 atexit.unregister(self._remove_all)
         finally:
@@ -301,28 +300,3 @@ def _remove(name: str) -> None:
                 os.kill(int(pid), signal.SIGKILL)
         time.sleep(0.02)
     ip("netns", "delete", name)
-
-
-@contextlib.contextmanager
-def _unless_interrupted() -> Iterator[None]:
-    """Defer SIGINT, SIGTERM and SIGHUP until the block ends."""
-    waiting: list[int] = []
-    deferred = signal.SIGINT, *ENDING_SIGNALS
-    with _handlers({number: lambda number, frame: waiting.append(number) for number in deferred}):
-        yield
-    for number in waiting:
-        signal.raise_signal(number)
-
-
-@contextlib.contextmanager
-def _handlers(wanted: dict[signal.Signals, Any]) -> Iterator[None]:
-    """Temporarily install signal handlers. Outside the main thread, where Python forbids that, do nothing."""
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
-    before = {number: signal.signal(number, handler) for number, handler in wanted.items()}
-    try:
-        yield
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)

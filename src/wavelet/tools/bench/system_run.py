@@ -176,9 +176,7 @@ class PostLocalLoop(PlainLoop):
         averager = PeriodicModelAverager(period=period, warmup_steps=period - 1)
         super().__init__(replace(job, optimizer=PostLocalSGDOptimizer(job.optimizer, averager)), model=model)
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         if kind is None:
             for parameter in self._job.model.parameters():
                 dist.all_reduce(parameter.data)

@@ -115,10 +115,5 @@ def process_group(rendezvous: str, rank: int, ranks: int, backend: str = "gloo")
         dist.destroy_process_group()
 
 
-def main() -> None:
-    """Serve the call of a `Launch`. Running `launch` itself as the main module would make a second copy of it."""
-    serve()
-
-
 if __name__ == "__main__":
-    main()
+    serve()  # running `launch` itself as the main module would make a second copy of it

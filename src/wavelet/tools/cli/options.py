@@ -138,13 +138,6 @@ def choose_device(wanted: str | None) -> str:
     return f"cuda:{number}"
 
 
-def num_threads() -> int:
-    """Intra-op threads of this process."""
-    import torch
-
-    return torch.get_num_threads()
-
-
 def waves_to_measure(text: str) -> tuple[int, ...]:
     """Parse a list of wave counts such as ``1,2``.
 
@@ -171,7 +164,10 @@ def first_batches(job: Job, count: int) -> list[Any]:
 
 def about(job: Job, seed: int) -> dict[str, Any]:
     """Return the JSON fields that describe a job's settings, the machine and the versions."""
-    setting = {"job": job.name, "seed": seed, "samples_per_batch": job.samples_per_batch, "threads": num_threads()}
+    import torch
+
+    setting: dict[str, Any] = {"job": job.name, "seed": seed, "samples_per_batch": job.samples_per_batch}
+    setting["threads"] = torch.get_num_threads()
     setting["device"] = str(next(job.model.parameters()).device)
     return {**setting, "machine": machine(), "versions": versions()}
 

@@ -10,6 +10,7 @@ from dataclasses import replace
 from itertools import cycle, islice
 from typing import Any
 
+import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
@@ -20,7 +21,7 @@ from wavelet.engine.measure import first_samples, profile
 from wavelet.jobs import Job
 from wavelet.planning.simulation.recorder import record_workloads
 from wavelet.planning.simulation.workload import Workload
-from wavelet.tools.cli.options import first_batches, num_threads
+from wavelet.tools.cli.options import first_batches
 from wavelet.tools.cli.tradeoff import copy_of, measure_tradeoff
 from wavelet.tools.cli.training import switches_of
 from wavelet.tools.report.frontier import Point
@@ -112,7 +113,7 @@ def _about(job: Job, seed: int) -> dict[str, str]:
     return {
         "command": command_line(["wavelet", *sys.argv[1:]]),
         "job": f"{job.name}, batches of {job.samples_per_batch}, seed {seed}",
-        "machine": f"{host['cpu']}, {host['cores']} cores, {num_threads()} intra-op threads",
+        "machine": f"{host['cpu']}, {host['cores']} cores, {torch.get_num_threads()} intra-op threads",
         "versions": f"wavelet {installed['wavelet']}, torch {installed['torch']}, Python {installed['python']}",
     }
 

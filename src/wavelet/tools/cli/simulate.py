@@ -9,6 +9,7 @@ import typer
 
 from wavelet.tools.cli.options import (
     BatchSize,
+    CommandError,
     Force,
     Json,
     Report,
@@ -68,9 +69,11 @@ def simulate(
     --budget. The JSON calls it Wavelet (K=2).
     """
     from wavelet.planning.simulation.cluster_file import read_cluster
+    from wavelet.planning.simulation.strategies import MAX_PERIOD
     from wavelet.tools.cli import simulation
 
-    simulation.check_period(period)
+    if period > MAX_PERIOD:
+        raise CommandError(f"--period {period} is too long to simulate: give at most {MAX_PERIOD:,}")
     target, page = json_file(json, force), output_file(report, force)
     counts = waves_to_measure(waves)
     world_sizes, bandwidths = simulation.world_sizes_in(ranks), simulation.bandwidths_in(rates)

@@ -25,7 +25,6 @@ from wavelet.planning.simulation.layers import Layers, layers_of
 from wavelet.planning.simulation.strategies import (
     DEFAULT,
     EXACT_WAVES,
-    MAX_PERIOD,
     SimulatedStrategy,
     default,
     dream,
@@ -122,12 +121,6 @@ def run_simulation(
         assert stages is not None
         show(divided_table(divided["samples_per_second"], stages))
         print(epochs_sentence(divided["epochs_to_pay"], cluster.num_ranks, stages))
-
-
-def check_period(period: int) -> None:
-    """Raise a CommandError if the period is too long."""
-    if period > MAX_PERIOD:
-        raise CommandError(f"--period {period} is too long to simulate: give at most {MAX_PERIOD:,}")
 
 
 def _legend(model: SimulatedModel) -> str:

@@ -176,7 +176,8 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
     Use torchrun for several ranks.
     """
     keeps_weights = model is not None or save is not None
-    _check_adapter_only(adapter_only, model)
+    if adapter_only and model is None:
+        raise CommandError("--adapter-only chooses what is saved: give --output FOLDER too")
     if keep_best and (model is None or validate is ValidateOption.end):
         raise CommandError("--keep-best saves the best of the validated epochs: give --output, and no --validate end")
     if brief_report and report is None:
@@ -365,11 +366,6 @@ def _check_saving(save: Path | None, resume: str, typed: list[str]) -> int | str
     if resume not in ("auto", "never"):
         raise CommandError(f"--resume {resume} makes no sense: give auto, never or the step of a checkpoint")
     return resume
-
-
-def _check_adapter_only(adapter_only: bool, output: Path | None) -> None:
-    if adapter_only and output is None:
-        raise CommandError("--adapter-only chooses what is saved: give --output FOLDER too")
 
 
 def _check_distinct(*outputs: OutputFile | ModelOutput | None) -> None:

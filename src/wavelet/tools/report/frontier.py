@@ -13,12 +13,11 @@ from wavelet.waves.memory.plan import WORTH_A_WAVE
 
 MIB = 2**20
 
-PointKind = Literal["one wave", "plan", "free", "checkpointing", "smaller batch", "plain loop"]
+PointKind = Literal["one wave", "plan", "checkpointing", "smaller batch", "plain loop"]
 
 SYMBOLS: dict[PointKind, str] = {
     "one wave": "square",
     "plan": "circle",
-    "free": "diamond",
     "checkpointing": "triangle-up",
     "smaller batch": "triangle-down",
     "plain loop": "star",
@@ -61,8 +60,7 @@ def frontier_figure(points: Sequence[Point], colours: Colours) -> dict[str, Any]
                 **{"mode": "lines", "line": line, "hoverinfo": "skip"},
             )
         )
-    ours = {"plan", "free"}
-    colour = [colours.accent if point.kind in ours else colours.soft for point in points]
+    colour = [colours.accent if point.kind == "plan" else colours.soft for point in points]
     marker = {"size": 11, "color": colour, "line": {"width": 2, "color": colour}, "opacity": 1}
     marker["symbol"] = [SYMBOLS[point.kind] + ("" if point.measured else "-open") for point in points]
     xs = [rounded(point.step_bytes / MIB) for point in points]

@@ -6,7 +6,6 @@ import contextlib
 import sys
 import time
 from collections.abc import Iterator
-from types import TracebackType
 from typing import TYPE_CHECKING, TextIO
 
 from wavelet._utils.text.tables import significant
@@ -102,7 +101,7 @@ class Bar:
     @contextlib.contextmanager
     def aside(self) -> Iterator[None]:
         """Temporarily take the bar off the screen, so that standard output can be printed to."""
-        self.__exit__(None, None, None)
+        self.__exit__()
         try:
             yield
         finally:
@@ -113,9 +112,7 @@ class Bar:
             self._progress.start()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         with contextlib.suppress(OSError):
             self._progress.stop()
 

@@ -18,6 +18,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 
+from wavelet._utils._torch.patches import wrap_attribute
 from wavelet.tools.bench.ddp import DdpHook
 from wavelet.tools.bench.two_ranks.timeline import Span
 
@@ -85,9 +86,9 @@ class EmulatedLink:
             return self._enqueue(send(group, tensors, peer, tag), tensors, tensors)
 
         with ExitStack() as originals:
-            _replace(originals, dist, "all_reduce", delayed_all_reduce)
-            _replace(originals, dist, "all_to_all_single", delayed_all_to_all)
-            _replace(originals, dist.ProcessGroup, "send", delayed_send)
+            wrap_attribute(originals, dist, "all_reduce", lambda _: delayed_all_reduce)
+            wrap_attribute(originals, dist, "all_to_all_single", lambda _: delayed_all_to_all)
+            wrap_attribute(originals, dist.ProcessGroup, "send", lambda _: delayed_send)
             yield
 
     def _enqueue(self, work: Any, sent: Sequence[Tensor], result: Sequence[Tensor]) -> DelayedWork:
@@ -118,8 +119,3 @@ def _as_asked(work: DelayedWork, async_op: bool) -> DelayedWork | None:
         return work
     work.wait()
     return None
-
-
-def _replace(originals: ExitStack, owner: object, name: str, function: Callable[..., Any]) -> None:
-    originals.callback(setattr, owner, name, vars(owner)[name])
-    setattr(owner, name, function)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from typing import Protocol
 
@@ -11,6 +10,7 @@ import torch.distributed as dist
 
 from wavelet.tools.bench.ddp import DdpHook
 from wavelet.tools.bench.scripts import gather
+from wavelet.tools.report.meters import seconds_of
 
 _MAX_CORRECTION = 1.3
 """Headers and gloo's pauses cost less than this. A slower all-reduce is bound by the cores, or was disturbed."""
@@ -45,7 +45,5 @@ def all_reduce_seconds(num_bytes: float) -> float:
 def slower_rank_seconds(work: Callable[[], object]) -> float:
     """Start ``work`` on both ranks together, and return the longer of their times."""
     dist.barrier()
-    start = time.perf_counter()
-    work()
-    seconds: list[float] = gather(time.perf_counter() - start)
+    seconds: list[float] = gather(seconds_of(work))
     return max(seconds)
