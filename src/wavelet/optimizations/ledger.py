@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 from typing import Any
 
 from torch import Tensor, nn
@@ -60,6 +60,7 @@ class Products:
     waiting: dict[int, int] = field(default_factory=dict)
 
 
+@dataclass(eq=False)
 class Ledger:
     """The record of one attempt at a batch.
 
@@ -74,8 +75,6 @@ class Ledger:
         is_bounded: Whether a forward must take no more memory than a budget has measured.
         is_lenient: Whether the forward must not raise for a failure, since other ranks wait for it.
         has_dropout: Whether the fast dropout drops anything.
-
-    Attributes:
         is_measuring: Whether a budget is measuring the forwards, which then take every path that depends on values.
         used: The parts that have changed an operator.
         declined: For each part that has left a call to torch, the reason that `decline` has kept.
@@ -101,47 +100,37 @@ class Ledger:
         alarms: Failure flags held in tensors. Flags on a GPU count once they are read, before the last `verify`.
     """
 
-    def __init__(
-        self,
-        parts: Collection[Feature],
-        *,
-        is_trial: bool = False,
-        stand_ins: StandIns | None = None,
-        is_bounded: bool = False,
-        is_lenient: bool = False,
-        has_dropout: bool = True,
-        purpose: Purpose = TRAINING,
-    ) -> None:
-        self.parts = parts
-        self.is_trial = is_trial
-        self.stand_ins = stand_ins
-        self.is_bounded = is_bounded
-        self.is_lenient = is_lenient
-        self.has_dropout = has_dropout
-        self.purpose = purpose
-        self.shadows: Shadows | None = None
-        self.has_made_up_values = False
-        self.is_measuring = False
-        self.used: set[Feature] = set()
-        self.declined: dict[Feature, Refusal] = {}
-        self.products = Products()
-        self.rounded_rows: dict[tuple[int, ...], int] = {}
-        self.has_padding = False
-        self.has_arranged = False
-        self.calls_compiled = False
-        self.lazy_root: nn.Module | None = None
-        self.shared_inputs: list[Tensor] = []
-        self.masked_calls: list[range] = []
-        self.paddings: list[Tensor] = []
-        self.kept_in: set[str] = set()
-        self.padding_uses: dict[str, set[str]] = {}
-        self.read_paddings: set[str] = set()
-        self.wrong_results: dict[Feature, tuple[str, float]] = {}
-        self.is_in_our_layout = False
-        self.uncounted_writes = UncountedWrites()
-        self.awaited = AwaitedTensors()
-        self.failure: Refusal | None = None
-        self.alarms = Alarms()
+    parts: Collection[Feature]
+    _: KW_ONLY
+    is_trial: bool = False
+    stand_ins: StandIns | None = None
+    is_bounded: bool = False
+    is_lenient: bool = False
+    has_dropout: bool = True
+    purpose: Purpose = TRAINING
+    shadows: Shadows | None = None
+    has_made_up_values: bool = False
+    is_measuring: bool = False
+    used: set[Feature] = field(default_factory=set)
+    declined: dict[Feature, Refusal] = field(default_factory=dict)
+    products: Products = field(default_factory=Products)
+    rounded_rows: dict[tuple[int, ...], int] = field(default_factory=dict)
+    has_padding: bool = False
+    has_arranged: bool = False
+    calls_compiled: bool = False
+    lazy_root: nn.Module | None = None
+    shared_inputs: list[Tensor] = field(default_factory=list)
+    masked_calls: list[range] = field(default_factory=list)
+    paddings: list[Tensor] = field(default_factory=list)
+    kept_in: set[str] = field(default_factory=set)
+    padding_uses: dict[str, set[str]] = field(default_factory=dict)
+    read_paddings: set[str] = field(default_factory=set)
+    wrong_results: dict[Feature, tuple[str, float]] = field(default_factory=dict)
+    is_in_our_layout: bool = False
+    uncounted_writes: UncountedWrites = field(default_factory=UncountedWrites)
+    awaited: AwaitedTensors = field(default_factory=AwaitedTensors)
+    failure: Refusal | None = None
+    alarms: Alarms = field(default_factory=Alarms)
 
     def count_layer(self, total: int, at_padding: int = 0) -> None:
         """Count the multiplications that a call of a linear layer has in the plain loop."""

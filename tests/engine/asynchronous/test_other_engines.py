@@ -7,9 +7,9 @@ from torch.nn import functional as F
 
 from tests.support import oracle
 from tests.support.logs import Log
+from tests.support.loss_state import restoring
 from tests.support.texts import Text, classify, path_of, pooled, texts
 from wavelet._utils._torch.tensors import storage_id
-from wavelet.safety.state.loss_state import LossState
 
 from .test_fast_path import assert_same_updates, classify_images, convolutional, images, make, sgd
 
@@ -160,7 +160,7 @@ def test_the_saved_variables_of_a_loss_follow_a_drain():
 
     with make(other, Counting.__call__, lambda _: optimizer, update="delayed") as engine:
         engine.step(torch.ones(1))
-        with LossState(loss, nn.Identity()) as saved:
+        with restoring(loss, nn.Identity()) as saved:
             assert loss() == 1
             assert saved.holds(storage_id(count)), "so that a write to it is logged"
         assert (group["steps"], calls) == (1, [])

@@ -304,7 +304,7 @@ MUTANTS = [
     Mutant(
         "operators-selected-feature",
         ARGUMENTS,
-        "if not are_full[-1]:",
+        "if not is_full_slice(index[-1]):",
         "if False:",
         f"{OPERATOR_GUARDS}::test_an_operator_that_is_not_token_wise_is_left_to_torch[one feature]",
     ),

@@ -209,7 +209,7 @@ MUTANTS = [
     Mutant(
         "reach-attributes-of-tensors",
         REACH,
-        "self.owners.append(Owner(*named, self._names.assigned))",
+        "self.owners.append(Owner(*named, self.names.assigned))",
         "pass",
         f"{FURTHER}[rare_holders]",
     ),

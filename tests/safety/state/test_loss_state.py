@@ -16,6 +16,7 @@ from torch.nn import functional as F
 import wavelet
 from tests.exchange.ranks import run
 from tests.support.logs import Log
+from tests.support.loss_state import restoring
 from tests.support.texts import (
     WORDS,
     Text,
@@ -30,7 +31,6 @@ from tests.support.texts import (
     schedule_as_large,
     texts,
 )
-from wavelet.safety.state.loss_state import LossState
 
 pytestmark = pytest.mark.usefixtures("large_models")
 STEPS = 4
@@ -301,7 +301,7 @@ class Script:
 def test_what_the_loss_does_not_name_is_left_alone():
     script, model = Script(), Text()
     assert path_of(script.train(model)) == "split skipping"
-    with LossState(script.loss, model) as state:
+    with restoring(script.loss, model) as state:
         script.history.append("from another thread")
         assert not state.changed()
     assert script.history
@@ -340,7 +340,7 @@ def test_what_the_models_own_forward_names_is_reached():
 
     model = Noisy(2, 2)
     model.generator = random.Random(0)
-    with LossState(lambda model, batch: model(batch).sum(), model) as state:
+    with restoring(lambda model, batch: model(batch).sum(), model) as state:
         model(torch.ones(2))
         assert state.changed() == "model.generator"
     assert model.generator.random() == random.Random(0).random()

@@ -16,10 +16,11 @@ from torch import nn
 from torch.optim import lr_scheduler
 
 import wavelet
+from tests.support.loss_state import restoring
 from tests.support.texts import Text, assert_close, classify, gradients, path_of, texts
 from wavelet.model.module_tree import ModuleTree
 from wavelet.safety.state import user_code
-from wavelet.safety.state.loss_state import MAX_BYTES, LossState, iterator_in
+from wavelet.safety.state.loss_state import MAX_BYTES, iterator_in
 from wavelet.safety.state.reach import MAX_ITEMS, Reach
 
 from .test_loss_state import NEW_LINE_AT, STEPS, assert_as_in_plain_loop
@@ -63,7 +64,7 @@ def test_restoring_a_container_runs_none_of_the_users_methods():
         table["new"] = 1
 
     table = Doubling(old=1)
-    with LossState(loss, nn.Identity()):
+    with restoring(loss, nn.Identity()):
         loss(None, None)
     assert table == {"old": 1}
 
@@ -262,7 +263,7 @@ def test_a_tensor_gets_its_graph_back(has_graph):
 
     weight = torch.ones((), requires_grad=True)
     total = 2 * weight if has_graph else torch.zeros(())
-    with LossState(loss, nn.Identity()):
+    with restoring(loss, nn.Identity()):
         loss(None, None)
     assert torch.autograd.grad(total + weight, weight)[0] == 1 + 2 * has_graph
 
@@ -272,7 +273,7 @@ def test_the_insides_of_a_librarys_object_are_left_alone():
         script.queue.put(1)
 
     script = types.SimpleNamespace(queue=queue.Queue())  # which has a deque of the same name
-    with LossState(loss, nn.Identity()) as state:
+    with restoring(loss, nn.Identity()) as state:
         loss(None, None)
         assert not state.changed()
     assert script.queue.qsize() == script.queue.unfinished_tasks == 1
@@ -292,7 +293,7 @@ def test_an_installed_loss_and_its_owner_count_as_the_users(monkeypatch):
     monkeypatch.setattr(user_code, "_LIBRARY_FILES", (*user_code._LIBRARY_FILES, __file__))
     trainer = Trainer()
     assert user_code.is_installed(Trainer)
-    with LossState(trainer.loss, nn.Identity()):
+    with restoring(trainer.loss, nn.Identity()):
         trainer.loss(None, None)
     assert not trainer.sizes
 
@@ -414,7 +415,7 @@ def test_a_dataset_is_not_copied_and_leaves_room_for_the_other_state(name):
     assert len(reach.values) + len(reach.containers) + len(reach.large_containers) < 3000
     tracemalloc.start()
     try:
-        with LossState(loss, nn.Identity()):
+        with restoring(loss, nn.Identity()):
             meters["sizes"][0].count = totals[0] = 1
         _, peak = tracemalloc.get_traced_memory()
     finally:
@@ -428,7 +429,7 @@ def test_a_change_to_a_large_container_that_cannot_be_undone_is_reported():
         rows.pop(0)
 
     rows = list(range(MAX_ITEMS + 2))
-    with pytest.warns(wavelet.ScheduleWarning, match="'rows', which is too large"), LossState(loss, nn.Identity()):
+    with pytest.warns(wavelet.ScheduleWarning, match="'rows', which is too large"), restoring(loss, nn.Identity()):
         loss(None, None)
     assert rows == list(range(1, MAX_ITEMS + 2))
 
@@ -440,7 +441,7 @@ def test_the_shards_of_a_dataset_are_not_opened_but_lose_what_is_appended():
     shards = [list(range(1000)) for _ in range(200)]
     reach = Reach(loss, ModuleTree.of(nn.Identity()))
     assert not [name for name, _ in reach.containers + reach.large_containers if name.startswith("shards[")]
-    with LossState(loss, nn.Identity()) as state:
+    with restoring(loss, nn.Identity()) as state:
         loss(None, None)
         assert state.changed() == "shards"
     assert shards == [list(range(1000))] * 200

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 
 from wavelet._utils._torch.patches import Patch, wrap_attribute
+from wavelet._utils.attributes import replaced_attributes
 
 Guard = Callable[[AbstractContextManager[Any], bool], AbstractContextManager[Any]]
 """Takes the ``fork_rng`` context and its ``enabled`` flag, and returns the context to enter in its place."""
@@ -20,13 +21,8 @@ _local = threading.local()
 @contextmanager
 def guarding_recomputation(guard: Guard | None) -> Iterator[None]:
     """Pass this thread's recomputations through ``guard``; None leaves them to torch."""
-    outer = getattr(_local, "guard", None)
-    _local.guard = guard
-    try:
-        with _PATCH.applied():
-            yield
-    finally:
-        _local.guard = outer
+    with replaced_attributes(_local, guard=guard), _PATCH.applied():
+        yield
 
 
 def _install(stack: ExitStack) -> None:

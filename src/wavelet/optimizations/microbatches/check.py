@@ -94,7 +94,7 @@ class Check:
         self.runs = runs
         self._padding_ids = padding_ids
         self._is_repeat = is_repeat
-        self._matcher = Matcher(runs, runs.probe, needs_outputs=needs_outputs)
+        self._matcher = Matcher(runs, needs_outputs=needs_outputs)
         self._gradient_samples: list[int] = []
         self._gradient_runs: list[CheckedRun] = []  # unsplit, and then each microbatch
         # The samples for `compare_with_more_padding`, and a reference norm.

@@ -21,7 +21,7 @@ from wavelet.optimizations.microbatches.microbatch import Result
 from wavelet.optimizations.microbatches.terms import Terms
 from wavelet.optimizations.microbatches.verdict import Evidence
 from wavelet.optimizations.microbatches.weighting import all_shares
-from wavelet.safety.checks.probe import LOSS, OUTPUTS, RANDOM_DATA, Probe
+from wavelet.safety.checks.probe import LOSS, OUTPUTS, RANDOM_DATA
 from wavelet.safety.checks.projection import norm_of
 from wavelet.safety.checks.rounding import MeasuredRounding, within
 
@@ -47,13 +47,11 @@ class Matcher:
 
     Args:
         runs: Calls the loss function. It repeats a run to measure how much of a difference is rounding.
-        probe: The check's probe, which knows the tolerances for the precision that the forwards have used.
         needs_outputs: Whether an output that cannot be merged from microbatches fails the check.
     """
 
-    def __init__(self, runs: CheckRuns, probe: Probe, *, needs_outputs: bool) -> None:
+    def __init__(self, runs: CheckRuns, *, needs_outputs: bool) -> None:
         self._runs = runs
-        self._probe = probe
         self._needs_outputs = needs_outputs
 
     def keep_matching(
@@ -95,7 +93,7 @@ class Matcher:
         size = min(largest_loss, norm_of(whole_run.gradient) or largest_loss)
         best = min(errors.values(), key=lambda error: error.worst, default=SplitError(0.0, math.inf))
         rounding = self._runs.rounding_of(whole_run, evidence)
-        tolerance = self._probe.tolerance
+        tolerance = self._runs.probe.tolerance
         if size >= ZERO:
             tolerance = rounding.tolerance_in_check(quantity, tolerance, within(best.worst))
         if best.worst > tolerance:
@@ -117,7 +115,7 @@ class Matcher:
             text = f"the gradient of {best.parameter!r} in microbatches differs from the whole batch's"
         else:
             text = f"the {quantity} of microbatches differs from the whole batch's by {best.worst:.2g} of its size"
-        if _COUPLED * self._probe.tolerance < best.worst < math.inf and not is_trimmed:
+        if _COUPLED * self._runs.probe.tolerance < best.worst < math.inf and not is_trimmed:
             text += " (the loss may couple samples, as a contrastive one does)"
             raise Mismatch(Code.COUPLES_SAMPLES, text, scope=Scope.FOREVER)
         raise Mismatch(Code.DIFFERENT_RESULT, text)
@@ -134,7 +132,7 @@ class Matcher:
                 return False
             return True
 
-        tolerance = 2 * self._probe.output_tolerance  # an output is not averaged as a loss is
+        tolerance = 2 * self._runs.probe.output_tolerance  # an output is not averaged as a loss is
         with suppress(Refused):
             return learn_merge_rules(whole.outputs, parts, evidence.outputs, tolerance)
         try:

@@ -16,11 +16,10 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from wavelet.batch.layouts import Layout
+from wavelet.batch.padding import IGNORED
 from wavelet.batch.rows import fields_of
 from wavelet.optimizations.shadows.marks import KNOWN, MIXED, marks_of_tokens, with_dims
 
-_IGNORE_INDEX = -100
-"""The default of torch's cross-entropy, which all common collators pad their labels with."""
 _DIMENSIONS_WITH_HEADS = 4
 """Caches and attention's weights have the shape (samples, heads, tokens, features)."""
 
@@ -33,7 +32,7 @@ class IgnoredPositions:
         for field in fields_of(batch).values():
             if field.dim() != 2 or field.dtype not in (torch.int32, torch.int64):
                 continue
-            is_marked = field == _IGNORE_INDEX
+            is_marked = field == IGNORED
             if is_marked.any():
                 is_ignored = is_marked & F.pad(is_marked[:, 1:], (0, 1), value=True)
                 self._by_shape[field.shape] = is_ignored & self._by_shape.get(field.shape, is_ignored)

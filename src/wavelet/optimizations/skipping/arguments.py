@@ -83,12 +83,10 @@ def copies_when_indexing(item: Any) -> bool:
     return isinstance(item, Tensor) and item.dim() > 0
 
 
-def index_of_tokens(index: tuple[Any, ...], are_full: list[bool], num_dims: int) -> tuple[Any, ...] | None:
+def index_of_tokens(index: tuple[Any, ...], num_dims: int) -> tuple[Any, ...] | None:
     """Return the part of an index that selects tokens; None unless it is known to keep all of their features.
 
-    Args:
-        are_full: Whether each item is a full slice.
-        num_dims: The number of dimensions of the indexed tensor.
+    ``num_dims`` is the number of dimensions of the indexed tensor.
     """
     # After an ellipsis or a new axis, the position of an item no longer tells which dimension it indexes.
     if any(item is Ellipsis or item is None or type(item) is Deferred for item in index):
@@ -96,7 +94,7 @@ def index_of_tokens(index: tuple[Any, ...], are_full: list[bool], num_dims: int)
     reaches_features = sum(map(_num_indexed_dims, index)) == num_dims
     if not reaches_features:
         return index
-    if not are_full[-1]:
+    if not is_full_slice(index[-1]):
         return None
     return index[:-1]
 

@@ -22,7 +22,7 @@ from wavelet.batch.layouts import Layout
 from wavelet.decisions.refusal import Code, Feature, Scope, Unsuitable
 from wavelet.model.graph import Graph
 from wavelet.model.module_tree import ModuleTree
-from wavelet.optimizations.skipping.arguments import index_of_tokens, is_full_slice
+from wavelet.optimizations.skipping.arguments import index_of_tokens
 from wavelet.optimizations.skipping.rows import ComputedRows, TokenRows
 
 _LOWEST_PRIORITY = False, -1
@@ -84,7 +84,7 @@ def rows_taken(values: Tensor, index: tuple[Any, ...], layout: Layout) -> Tensor
     """Return the flat positions that ``values[index]`` lists, if it takes whole rows of the flattened tokens."""
     if isinstance(layout, RoutedLayout) or values.shape[:-1] != (layout.size,):
         return None
-    token_index = index_of_tokens(index, list(map(is_full_slice, index)), values.dim())
+    token_index = index_of_tokens(index, values.dim())
     positions = token_index[0] if token_index else None
     is_list = type(positions) is Tensor and positions.dim() == 1 and positions.dtype == torch.int64
     return positions if is_list else None

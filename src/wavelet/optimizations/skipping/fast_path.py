@@ -178,8 +178,7 @@ class FastPath:
         """Surround a module's microbatch, given the activations among its arguments, each with its real tokens."""
         ledger = self.ledger
         if measuring:
-            ledger = Ledger(self.parts, is_bounded=self.is_bounded)
-            ledger.note_measured()
+            ledger = Ledger(self.parts, is_bounded=self.is_bounded, is_measuring=True)
         mode = self._skipping(ledger, batch, measuring=measuring)
         for number, (activation, real) in enumerate(activations, 1):
             name = f"a module's input {number}"

@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from wavelet._utils._torch.tensors import wrapper_of
 from wavelet.decisions.faults import is_own_fault
 from wavelet.decisions.refusal import Code, Refused
+from wavelet.model.writes import as_tuple
 from wavelet.optimizations.ledger import FUSED_HEADS, Ledger
 from wavelet.optimizations.skipping.deferred import METADATA, Lazy
 from wavelet.optimizations.skipping.heads import MIN_ROWS, has_too_few_rows
@@ -68,7 +69,7 @@ class FusedCall:
             if is_own_fault(error):
                 raise
             return None  # the function need not support an empty input
-        likes = _as_tuple(empty_result)
+        likes = as_tuple(empty_result)
         if not all(like is None or _has_no_rows(like) for like in likes):
             return None
         self._ledger.count_layer(self._num_tokens * self._work_per_token())
@@ -88,7 +89,7 @@ class FusedCall:
             key = needed.numpy().tobytes()
             rows = needed.nonzero()[:, 0]
         if key not in self._results:
-            self._results[key] = _as_tuple(self._run(None)) if rows is None else self._run_rounded(rows)
+            self._results[key] = as_tuple(self._run(None)) if rows is None else self._run_rounded(rows)
             num_computed = self._num_tokens if rows is None else len(rows)
             self._ledger.count_computed(num_computed * self._work_per_token())
         values: Tensor = self._results[key][index]
@@ -111,9 +112,9 @@ class FusedCall:
             num_needed = MIN_ROWS if weight.is_cpu and has_too_few_rows(rows, len(weight)) else count
             num_rows = num_rows_for(self._ledger, self._args[0], num_needed, weight.shape)
         if num_rows == count:
-            return _as_tuple(self._run(rows))
+            return as_tuple(self._run(rows))
         self._ledger.count_added_rows((num_rows - count) * self._work_per_token())
-        outputs = _as_tuple(self._run(extended(rows, num_rows)))
+        outputs = as_tuple(self._run(extended(rows, num_rows)))
         with self._context.modes():
             return tuple(None if output is None else output[:count] for output in outputs)
 
@@ -129,10 +130,6 @@ class FusedCall:
         self._context.verify()  # no argument may have been written or frozen since the call was postponed
         with self._context.modes(), self._ledger.not_counting():  # `outputs` and `result` count this work themselves
             return self._call(*map(selected, self._args))
-
-
-def _as_tuple(result: Any) -> tuple[Any, ...]:
-    return result if type(result) is tuple else (result,)
 
 
 def _has_no_rows(output: Any) -> bool:

@@ -26,6 +26,7 @@ from wavelet._utils._torch.tensors import tree_map_only, version_of
 from wavelet._utils.blame import delegate
 from wavelet.decisions.refusal import Code
 from wavelet.devices.host import describes_samples, known_values, on_host, send
+from wavelet.model.writes import as_tuple
 from wavelet.optimizations.ledger import Ledger
 
 _NAMES = (
@@ -113,13 +114,13 @@ class Mirror:
 
     def _repeat(self, func: Any, host_arguments: Any, result: Any) -> None:
         """Run an operator on the host, and keep what it returns as the copies of the GPU's ``result``."""
-        outputs = [output for output in _as_tuple(result) if output is not None]
+        outputs = [output for output in as_tuple(result) if output is not None]
         if not all(map(_is_followable, outputs)):
             return
         host_args, host_kwargs = host_arguments
         with suppress(RuntimeError, IndexError):  # the GPU reports the same fault later
             copies = func(*host_args, **host_kwargs)
-            for output, copy in zip(outputs, _as_tuple(copies), strict=False):
+            for output, copy in zip(outputs, as_tuple(copies), strict=False):
                 self._keep(output, copy)
 
     def _current_copy(self, tensor: Tensor) -> Tensor | None:
@@ -137,10 +138,6 @@ class Mirror:
     def _keep(self, tensor: Tensor, copy: Tensor) -> None:
         if copy.is_cpu:  # after ``.to(0)`` it is not, since a number names a GPU too
             self._copies[tensor] = copy, version_of(tensor) - version_of(copy)
-
-
-def _as_tuple(result: Any) -> tuple[Any, ...]:
-    return result if type(result) is tuple else (result,)
 
 
 def _is_followable(value: Any) -> bool:

@@ -22,7 +22,7 @@ from wavelet.batch.layouts import Layout
 from wavelet.decisions.refusal import Code
 from wavelet.devices.host import send
 from wavelet.optimizations.ledger import Ledger
-from wavelet.optimizations.skipping.arguments import index_of_tokens, is_full_slice, operators_named, ranks_features
+from wavelet.optimizations.skipping.arguments import index_of_tokens, operators_named, ranks_features
 from wavelet.optimizations.skipping.deferred import computed
 from wavelet.optimizations.skipping.lineage import Lineage
 from wavelet.optimizations.skipping.mirror import Mirror
@@ -120,7 +120,7 @@ class PaddingReads:
 
     def indexed_positions(self, values: Tensor, index: tuple[Any, ...], layout: Layout) -> Tensor | None:
         """Return the flat positions of the tokens that an index selects; None unless it selects single, whole ones."""
-        token_index = index_of_tokens(index, list(map(is_full_slice, index)), values.dim())
+        token_index = index_of_tokens(index, values.dim())
         if token_index is None:
             return None
         on_host = tuple(self._mirror.values(item) if isinstance(item, Tensor) else item for item in token_index)

@@ -50,9 +50,9 @@ class TokenWise(Rewriting):
     def __init__(self, ledger: Ledger) -> None:
         super().__init__(ledger)
         self._handlers |= {
-            **dict.fromkeys(TOKEN_WISE | NORMS, self._token_wise),
+            **dict.fromkeys(TOKEN_WISE | NORMS, partial(self._token_wise, treats_rows_alike)),
             **dict.fromkeys(ARITHMETIC, self._arithmetic),
-            **dict.fromkeys(_OVER_FEATURES, self._over_features),
+            **dict.fromkeys(_OVER_FEATURES, partial(self._token_wise, runs_over_features)),
             **dict.fromkeys(_CASTS, self._cast),
             **dict.fromkeys(_RESHAPES, self._reshape),
         }
@@ -136,10 +136,10 @@ class TokenWise(Rewriting):
             is_frozen=call.func is F.linear and not is_trained,
         )
 
-    def _token_wise(self, func: Any, args: Any, kwargs: Any) -> Any:
-        """Handle the operators of `TOKEN_WISE`, and norms."""
+    def _token_wise(self, is_token_wise: Callable[[Any, Any, Any], bool], func: Any, args: Any, kwargs: Any) -> Any:
+        """Handle an activation, a norm, a softmax or a reduction, if its arguments let it treat each row by itself."""
         values = args[0]
-        if type(values) is not Deferred or not treats_rows_alike(func, args, kwargs):
+        if type(values) is not Deferred or not is_token_wise(func, args, kwargs):
             return None
         return self._on_rows(func, args, kwargs, [0], values.source.layout)
 
@@ -175,13 +175,6 @@ class TokenWise(Rewriting):
             return own_layout is layout
         # Another layout will do, unless copies of a prefix may differ in the tensor, or it has tokens at the padding.
         return layout.unshared is None and not self.lineage.has_tokens_at_padding(activation, layout)
-
-    def _over_features(self, func: Any, args: Any, kwargs: Any) -> Any:
-        """Handle a softmax or a reduction, which is token-wise if it runs over the last dimension and keeps that."""
-        values = args[0]
-        if type(values) is not Deferred or not runs_over_features(func, args, kwargs):
-            return None
-        return self._on_rows(func, args, kwargs, [0], values.source.layout)
 
     def _cast(self, func: Any, args: Any, kwargs: Any) -> Any:
         """Handle a cast to another floating-point dtype. A call for no tokens shows what its many signatures mean."""

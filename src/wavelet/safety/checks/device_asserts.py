@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import Any
 
 import torch
@@ -63,16 +64,10 @@ def _out_of_range(indexes: Tensor, size: int, *, may_be_negative: bool = False) 
     return ""
 
 
-def _size_along(tensor: Tensor, dim: int) -> int:
-    return tensor.size(dim) if tensor.dim() else 1
-
-
-def _along_dim(arguments: _Arguments) -> str:
-    return _out_of_range(arguments["index"], _size_along(arguments["self"], arguments["dim"]))
-
-
-def _along_dim_from_either_end(arguments: _Arguments) -> str:
-    return _out_of_range(arguments["index"], _size_along(arguments["self"], arguments["dim"]), may_be_negative=True)
+def _along_dim(arguments: _Arguments, *, may_be_negative: bool = False) -> str:
+    values = arguments["self"]
+    size = values.size(arguments["dim"]) if values.dim() else 1
+    return _out_of_range(arguments["index"], size, may_be_negative=may_be_negative)
 
 
 def _flattened(arguments: _Arguments) -> str:
@@ -135,7 +130,7 @@ def _masked_scatter(arguments: _Arguments) -> str:
 _FAULT_FINDERS: dict[str, Callable[[_Arguments], str]] = {
     **dict.fromkeys(("gather", "scatter", "scatter_add", "scatter_reduce"), _along_dim),
     **dict.fromkeys(("index_select", "index_add", "index_copy", "index_reduce"), _along_dim),
-    "index_fill": _along_dim_from_either_end,
+    "index_fill": partial(_along_dim, may_be_negative=True),
     **dict.fromkeys(("take", "put"), _flattened),
     **dict.fromkeys(("index", "index_put", "index_put_impl"), _advanced_indexing),
     **dict.fromkeys(("embedding", "embedding_bag", "embedding_bag_forward_only"), _rows_of_table),

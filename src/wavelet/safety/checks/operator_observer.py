@@ -41,6 +41,7 @@ from wavelet.model.program import Call, Program, describe_call, passes_calls_on
 from wavelet.model.writes import (
     WRITERS,
     as_sequence,
+    as_tuple,
     has_own_storage,
     written_by,
 )
@@ -232,7 +233,7 @@ class OperatorObserver:
         """Count a slice as another call once it leaves anything out, as ``ids[:, -512:]`` does only for long texts."""
         _, mode, file, line = call
         cutting = _CUTTING_SLICE, mode, file, line
-        if cutting not in self.calls and any(map(_has_bounds, _entries_of(index))):
+        if cutting not in self.calls and any(map(_has_bounds, as_tuple(index))):
             with without_modes():
                 if _cuts(values, index):
                     self.calls.add(cutting)
@@ -290,7 +291,7 @@ class _Reporting(TorchFunctionMode):
 
 def _cuts(values: Tensor, index: Any) -> bool:
     """Whether a slice with a bound in ``values[index]`` is shorter than its dimension."""
-    entries = [entry for entry in _entries_of(index) if entry is not None]
+    entries = [entry for entry in as_tuple(index) if entry is not None]
     if values.is_nested:
         return False
     dim = 0
@@ -302,10 +303,6 @@ def _cuts(values: Tensor, index: Any) -> bool:
         is_mask = isinstance(entry, Tensor) and entry.dtype == torch.bool
         dim += entry.dim() if is_mask else 1
     return False
-
-
-def _entries_of(index: Any) -> tuple[Any, ...]:
-    return index if type(index) is tuple else (index,)
 
 
 def _has_bounds(entry: Any) -> bool:

@@ -47,7 +47,7 @@ _NO_SOURCES_OF_DATA = (io.IOBase, weakref.ProxyType, weakref.CallableProxyType)
 
 
 class LossState:
-    """A snapshot of the Python state that a loss function reaches. As a context manager, it restores that on exit.
+    """A snapshot of the Python state that a loss function reaches.
 
     Attributes:
         modules: The reached modules that are not part of the model.
@@ -70,12 +70,6 @@ class LossState:
             self._saved = [(place, place.read()) for place in _places_in(reach, arrays, tensors)]
         self._withheld = [named for named in reach.values if issubclass(type(named.value), Withheld)]
         follow_drains(self)
-
-    def __enter__(self) -> LossState:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.restore()
 
     @property
     def large_containers(self) -> list[Named]:

@@ -123,6 +123,7 @@ class Reach:
         global_names: The name of each reached global, with the dict of globals that has it or will get it.
         owners: The objects with attributes, except for the model's modules, which a `Snapshot` restores.
         unrestored: The library objects that hold more than plain values, and so are reached only in part (rule 4).
+        names: The globals, attributes and imports that the reached code names.
         users: Tells the user's code from library code.
     """
 
@@ -142,7 +143,7 @@ class Reach:
         self._tree = tree
         self._running = {frame.f_code for frame, _ in traceback.walk_stack(sys._getframe())}
         self._running.difference_update(_decorator_of(code.function))
-        self._names = CodeNames(attributes=AttributeNames({*CALLED_WITHOUT_NAME}))
+        self.names = CodeNames(attributes=AttributeNames({*CALLED_WITHOUT_NAME}))
         self._seen: dict[int, Any] = {}  # holding the values keeps their ids unique
         self._is_users: dict[int, bool] = {}  # by the id of a class
         self._computes_names: dict[int, bool] = {}  # likewise, whether rule 9 applies
@@ -159,18 +160,13 @@ class Reach:
             else:
                 self._open(heapq.heappop(self._unopened)[-1])
 
-    @property
-    def names(self) -> CodeNames:
-        """The globals, attributes and imports that the reached code names."""
-        return self._names
-
     def named_among(self, attributes: Mapping[str, Any]) -> set[str]:
         """Return those of an object's attributes that any reached code names."""
-        return self._names.attributes.among(attributes)
+        return self.names.attributes.among(attributes)
 
     def follows(self, owner: Any, attribute: str) -> bool:
         """Whether any object in this attribute of an object would be reached by rule 2."""
-        return bool(self._names.attributes.among({attribute})) and any(
+        return bool(self.names.attributes.among({attribute})) and any(
             known is owner for _, known in self._with_any_name
         )
 
@@ -230,7 +226,7 @@ class Reach:
         elif parts := parts_of_callable(value):
             self._pending.extend(Named("self" if kind is MethodType else name, part) for part in parts)
         elif issubclass(kind, Tensor):
-            self.owners.append(Owner(*named, self._names.assigned))
+            self.owners.append(Owner(*named, self.names.assigned))
         elif kind is numpy.ndarray and value.dtype == object:
             self._add_array_of_objects(named)
         elif not is_container:
@@ -287,9 +283,9 @@ class Reach:
             return
         self._pending.append(Named(function.__name__, vars(function)))
         names = names_in(code)
-        num_known = len(self._names.attributes) + len(self._names.pairs)
-        self._names.update(names)
-        self._has_new_names |= len(self._names.attributes) + len(self._names.pairs) > num_known
+        num_known = len(self.names.attributes) + len(self.names.pairs)
+        self.names.update(names)
+        self._has_new_names |= len(self.names.attributes) + len(self.names.pairs) > num_known
         self._pending.extend(_imported_modules(names.imports, function))
         self._pending.extend(_held_by_lightning(self._code.owner, names.attributes.whole))
         for name in sorted(names.globals):
@@ -305,18 +301,18 @@ class Reach:
         """Reach each attribute of an object that any reached code names (rule 2)."""
         self._with_any_name.append(owner)
         if id(owner.value) not in self._tree.by_id:
-            self.owners.append(Owner(*owner, self._names.assigned))
+            self.owners.append(Owner(*owner, self.names.assigned))
         if issubclass(type(owner.value), _WRAP_CONTAINERS):
             self.owners.append(Owner(*owner, _WRAPPED_CONTAINERS))
             self._follow_attributes(owner, _WRAPPED_CONTAINERS)
-        self._follow_attributes(owner, self._names.attributes)
+        self._follow_attributes(owner, self.names.attributes)
 
     def _add_object_of_library(self, owner: Named) -> None:
         """Reach into a library's object (rule 4). Wavelet's own are left out, since they change in every call."""
         held = own_attributes(owner.value)
         if not held or type(owner.value).__module__.startswith("wavelet."):
             return
-        self.owners.append(Owner(*owner, self._names.assigned))
+        self.owners.append(Owner(*owner, self.names.assigned))
         if not callable(owner.value) and all(_is_value(value, _SAMPLED_DEPTH) for value in held.values()):
             self.owners.append(Owner(*owner, AttributeNames({*held}), by_library=True))
             self._follow_attributes(owner, AttributeNames({*held}))
@@ -328,7 +324,7 @@ class Reach:
         """A function that was found later may name more attributes of the objects that were found before it."""
         self._has_new_names = False
         for owner in self._with_any_name:
-            self._follow_attributes(owner, self._names.attributes)
+            self._follow_attributes(owner, self.names.attributes)
         for owner in self.unrestored:
             self._follow_pairs(owner)
 
@@ -337,8 +333,8 @@ class Reach:
             return
         known_as = owner.name.rpartition(".")[2].lstrip("_")  # a property ``trainer`` returns ``_trainer``
         held = own_attributes(owner.value)
-        for attribute in sorted(self._names.attributes.among(held)):
-            if (known_as, attribute) in self._names.pairs:
+        for attribute in sorted(self.names.attributes.among(held)):
+            if (known_as, attribute) in self.names.pairs:
                 self._pending.append(Named(f"{owner.name}.{attribute}", held[attribute]))
 
     def _follow_attributes(self, owner: Named, names: AttributeNames) -> None:

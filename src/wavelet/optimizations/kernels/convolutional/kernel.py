@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
-
-from torch import nn
 
 from wavelet.decisions.refusal import Feature
 from wavelet.optimizations.kernels.channels_last import ChannelsLast
@@ -20,14 +17,8 @@ class FastConvolutions(Kernel):
     nothing_to_do = ChannelsLast.nothing_to_do
     changes_layout = True
     added_operators = frozenset({"FastConvolutionBackward", "FastNormalizationBackward", "FastMaxPoolBackward"})
-
-    @staticmethod
-    def suits(modules: Sequence[nn.Module]) -> bool:
-        return ChannelsLast.suits(modules)
-
-    @staticmethod
-    def gains_in_small_forward(work: float) -> bool:
-        return ChannelsLast.gains_in_small_forward(work)
+    suits = staticmethod(ChannelsLast.suits)
+    gains_in_small_forward = staticmethod(ChannelsLast.gains_in_small_forward)
 
     def handlers(self) -> dict[Any, Handler]:
         from wavelet.optimizations.kernels.convolutional.operators import ImageOperators
