@@ -22,7 +22,6 @@ class Rows(NamedTuple):
     """The samples of a batch.
 
     Args:
-        size: The number of samples.
         select: Makes a batch of the samples with the given indexes.
         is_aligned: Whether sample i is row i of every tensor.
     """

@@ -57,10 +57,7 @@ class Graph:
         return min((kind.__name__ for kind in self.kinds if runs_unknown_code(kind)), default="")
 
     def with_leaves(self, is_kept: Callable[[Tensor], bool]) -> Graph:
-        """Return the same graph with only some of its leaves.
-
-        ``is_kept`` is called with each leaf tensor, and returns whether that leaf stays.
-        """
+        """Return the same graph with only the leaves for whose tensors ``is_kept`` is true."""
         graph = copy.copy(self)
         graph.leaves = {node: leaf for node, leaf in self.leaves.items() if is_kept(leaf)}
         return graph

@@ -25,7 +25,6 @@ def num_targets(loss: Tensor, *, scaled: bool = True, waits: bool = False) -> fl
     Returns None for any other loss.
 
     Args:
-        loss: The loss, with its autograd graph.
         scaled: Whether to accept a multiple of a cross-entropy, whose factor may already weigh it.
         waits: Whether to wait for a GPU. If False, the result there is None, unless class weights leave no other way to
             know the number.

@@ -45,7 +45,6 @@ class Change(NamedTuple):
 
     Args:
         name: The path of the changed attribute, followed by the key if an item of a dict has changed.
-        is_buffer: Whether a buffer has changed.
         place: The name of the user's attribute or container with the change; empty for torch's own, and for a set.
         new: The new value, or the added items.
     """

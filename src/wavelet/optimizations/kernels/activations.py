@@ -37,11 +37,6 @@ class FusedGelu(Kernel):
         return {}
 
     def replacing_modules(self, is_in_reach: Callable[[], bool]) -> AbstractContextManager[Any]:
-        """Return a context in which the patched modules use the fused kernel.
-
-        ``is_in_reach`` is asked at each call, and returns whether operators may be rewritten at that point.
-        """
-
         def takes_call() -> bool:
             if not is_in_reach():
                 return False

@@ -92,12 +92,7 @@ class _PackedRanges(NamedTuple):
 
 
 class FastAttention(Kernel):
-    """Computes ``scaled_dot_product_attention`` in one forward.
-
-    Args:
-        ledger: The record of the current attempt. It says whether the fast dropout is on, and is told when this kernel
-            runs, leaves a call to torch or fails.
-    """
+    """Computes ``scaled_dot_product_attention`` in one forward."""
 
     feature = Feature.FAST_ATTENTION
     option = "fast_attention"

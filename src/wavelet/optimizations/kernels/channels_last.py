@@ -148,7 +148,6 @@ class ChannelsLast(Kernel):
         self._private.restore_held(is_in_block=is_in_block)
 
     def before_backward(self, graph: Callable[[], Graph]) -> None:
-        """Verify and prepare a forward's autograd graph, which ``graph()`` returns, for the backward."""
         if name := self._nodes.unseen_reader(graph()):
             self._ledger.stop(Code.HIDDEN_CODE, _UNSEEN.format(f"its node is {name}"), CHANNELS_LAST)
         self._nodes.enclose(graph())

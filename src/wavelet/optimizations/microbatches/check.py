@@ -83,7 +83,6 @@ class Check:
     returns an updated copy.
 
     Args:
-        runs: The object that calls the loss function for this check.
         padding_ids: The token ids that may mean padding.
         needs_outputs: Whether an output that cannot be merged fails the check.
         is_repeat: Whether similar batches have passed before, so that comparing the losses of a part of the batch, in

@@ -49,7 +49,6 @@ class CheckedRun(NamedTuple):
     """One call of the loss function.
 
     Args:
-        result: The loss function's result.
         per_sample: The loss's terms, read as if the loss looped over its samples.
         arrangements, flops: The record of operators that depend on positions, and the operations of the forward.
         has_drawn: Whether the call advanced torch's random state.

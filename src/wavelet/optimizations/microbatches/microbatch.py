@@ -30,7 +30,6 @@ class Result(NamedTuple):
     """What the loss function returned for a microbatch.
 
     Args:
-        microbatch: The microbatch that the loss function received.
         loss: The detached, unweighted loss.
         reported: The ``"weight"`` that the loss function returned, or else its cross-entropy's number of targets, or
             None.

@@ -122,7 +122,6 @@ def read_terms(loss: Tensor, graph: Graph, *, per_sample: bool = False) -> Terms
     """Read the terms of a loss before its backward. On a GPU this waits for the forward if a divisor is a tensor.
 
     Args:
-        graph: The loss's autograd graph.
         per_sample: Whether to treat the first addition or stack as a sum over samples, as in a loss that loops over
             them.
     """

@@ -16,7 +16,6 @@ class MarkedCall:
     """A call that has not run yet.
 
     Args:
-        func, args, kwargs: The operator and its arguments.
         marks_of: Returns the marks of a tensor, or None if all of its entries are known.
         holds_indexes: Returns whether a tensor's made-up entries are indexes, whose true values are never negative.
 

@@ -61,7 +61,6 @@ class _Shadow:
 
     Args:
         marks: A mark for each element of the storage.
-        element_size: The bytes of such an element.
         whole: The marks in the shape of the tensor for which the storage was made.
         layouts: The layouts whose made-up values have reached the storage.
         holds_indexes: Whether all made-up values are indexes, such as predicted classes.

@@ -123,7 +123,6 @@ class Arranged(Lazy):
     """Stands for a result of a `PackedStep`.
 
     Attributes:
-        step: The step that computes this tensor.
         place: The index of this tensor among the step's results; None if the step returns one tensor.
         token_layout: Says which tokens are real.
         form: The tensor's shape, the dimension of its positions and the type of its packed rows.

@@ -84,7 +84,6 @@ class ScopedMode(TorchFunctionMode):
 
         Args:
             start: Enters torch's checkpointing, given the function that recomputes the block and its arguments.
-            function, args, kwargs: The block, and its arguments.
         """
         is_rewritten = torch.is_grad_enabled() and self._is_in_reach()
         if not is_rewritten:

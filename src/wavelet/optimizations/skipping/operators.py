@@ -138,10 +138,7 @@ class Skipping(TokenWise):
         super().adopt(tensor, self._uses.allowed(layout))
 
     def apply(self, call: Callable[..., Any], function: type, args: Any, kwargs: Any) -> Any:
-        """Apply a custom function, which skips tokens if it looks like a quantized layer or a fused head.
-
-        ``function`` is the subclass of ``torch.autograd.Function``, and ``call`` runs torch's own ``apply`` for it.
-        """
+        """Apply a custom function, which skips tokens if it looks like a quantized layer or a fused head."""
         if has_packed_weight(args):
             return self._quantized_layer(partial(super().apply, call, function), args, kwargs)
         may_postpone = FUSED_HEADS in self.ledger.parts and self._scope is self._root and self._is_in_reach()

@@ -40,7 +40,6 @@ class Operand(NamedTuple):
     """One tensor of a call.
 
     Args:
-        args, kwargs: The arguments of the call.
         number: The tensor's index among the positional arguments, where each item of a list counts.
         num_dims, num_result_dims: The number of dimensions of the tensor, and of the call's result.
     """
@@ -81,7 +80,6 @@ def placement_after(
     Args:
         grid: The numbers of samples and of positions.
         placement: Where the operand has the tokens.
-        shape: The shape of the operand.
     """
     if func in _RESHAPES:
         has_same_entries = operand.number == 0 and math.prod(shape) == math.prod(result_shape)

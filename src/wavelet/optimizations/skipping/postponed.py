@@ -52,7 +52,6 @@ class CallContext:
     """The modes under which an operator was called, and the tensors that it has yet to read.
 
     Args:
-        ledger: The attempt's ledger, which records failures.
         reads: The tensors that the operator has yet to read.
         device: The device type whose autocast state is kept.
         part: The part of the fast path that fails if a tensor in ``reads`` changes.

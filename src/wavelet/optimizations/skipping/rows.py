@@ -39,7 +39,6 @@ class TokenRows:
     """A matrix with a row for each token.
 
     Attributes:
-        ledger: The attempt's ledger, which records work and failures.
         layout: Says which tokens have a row.
         row_type: The matrix's width, dtype and device.
         operands: The operands of the operator that has yet to compute the matrix; empty if it only has to be gathered.
@@ -131,7 +130,6 @@ class PendingRows(TokenRows):
     """The result of an operator that has not run yet.
 
     Args:
-        ledger, layout, operands, row_type: See the attributes of `TokenRows`.
         compute: Runs the operator, given the indexes of the wanted rows (None for all) and those rows of each operand.
         context: The modes of the operator's call, and the tensors that ``compute`` reads.
         weight: The weight, if the operator is a linear layer, whose multiplications are then counted.

@@ -38,7 +38,6 @@ class SkipVerdict(StoredRecord):
     """Whether batches of one kind skip tokens, and with which further parts.
 
     Args:
-        checks: The schedule of the check for skipping.
         refusal: The reason why the batches skip nothing, if the last check or batch has failed.
         num_failures: The number of consecutive batches that have failed.
         refused: The parts that have failed. Only `end_refusals` lets any be tried again.

@@ -87,7 +87,6 @@ class Probed(Generic[_Extra]):
 
     Args:
         loss, extra: The two values that the forward has returned.
-        graph: The autograd graph of the loss.
         sandbox: The sandbox in which the forward ran, and in which its backward will run.
     """
 

@@ -98,7 +98,6 @@ class Comparison:
     """Compares the gradient of some samples with weighted sums of their parts' gradients.
 
     Args:
-        model: The model that the gradients belong to.
         whole: The reference gradient, of all samples together.
         parts: The gradients whose weighted sum should equal the reference.
         least: The smallest norm that differences are measured against.

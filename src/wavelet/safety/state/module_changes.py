@@ -40,7 +40,6 @@ class ModuleChanges:
     """The snapshots of the model and of the other modules that the loss has used so far.
 
     Args:
-        model: The model, or its `ModuleTree`.
         others: Modules outside the model that the loss is known to call.
         covers_model: False leaves out the model's own modules.
 

@@ -72,10 +72,7 @@ def of_large_container(name: str, container: Any) -> Place:
 
 
 def of_shards(name: str, shards: list[list[Any]]) -> Place:
-    """Return one place for the lengths and last items of many lists.
-
-    ``shards`` holds those lists, which together have too many items to copy.
-    """
+    """Return one place for the lengths and last items of many lists, which together have too many items to copy."""
 
     def read() -> list[_End]:
         return [_End(len(shard), shard[-1:]) for shard in shards]

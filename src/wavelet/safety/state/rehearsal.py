@@ -96,7 +96,6 @@ class CheckClock:
 
     Attributes:
         checking: Whether a check, an audit or a measurement is running.
-        num_checks: The number of checks or audits so far.
         seconds: The total time of the checks, audits and measurements.
     """
 

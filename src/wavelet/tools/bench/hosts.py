@@ -42,7 +42,6 @@ class Host:
     Args:
         name: The name of the host's network namespace.
         address: The IPv4 address at which the other hosts reach this host.
-        interface: The name of the host's network interface.
         cores: The cores that the host's commands may run on. Hosts share cores only if there are more hosts than cores.
     """
 
@@ -73,7 +72,6 @@ class Hosts(Sequence[Host]):
     has left behind are removed at the next start.
 
     Args:
-        count: The number of hosts.
         rate: The bandwidth of each link in each direction, such as ``"500mbit"``; None for no limit.
 
     Raises:

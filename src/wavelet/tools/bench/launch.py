@@ -64,7 +64,6 @@ class Workers:
     """The processes of one system, which take their turns together. Leaving the context ends them.
 
     Args:
-        launches: How to start each rank's worker.
         on_notice: A callback for the ``first_step`` and ``progress`` events of the first worker.
         timeout: The seconds for which all workers may be silent; None for no limit.
     """

@@ -39,11 +39,9 @@ class BenchPlan:
         warmup: The number of batches before the clock starts, over all processes.
         seed: The seed of the first round. Round r uses ``seed + r``.
         batch_size: The samples in one batch of one process; None for the job's own.
-        device: The device on which all systems train.
         ranks: The number of processes of every system. With 1, each system has as many as suit it.
         rate: The bandwidth of each rank's link, such as ``"500mbit"``. With None the ranks share one host, and their
             traffic is not measured.
-        fine_tuning: The data and settings for a pretrained model.
         tries_bf16: Whether some systems run again under bf16 autocast.
     """
 

@@ -45,7 +45,6 @@ class Spec(WorkerTask):
     Args:
         warmup: The number of batches that this process runs before the clock starts.
         steps: The number of timed batches of this process.
-        rank: The rank of this process among the system's processes.
         rendezvous: The path of a file that does not exist yet, through which the processes find each other.
         cores: The cores that this process may use; None for all.
         link: The network interface whose sent bytes are counted; None to compute the bytes instead.

@@ -22,7 +22,6 @@ class WorkerTask:
     Args:
         job: A built-in job, a job file or a pretrained model.
         batch_size: The samples in a batch of one process; None for the job's own.
-        fine_tuning: The data and settings for a pretrained model.
         evaluate: Whether to measure the validation loss at the end.
     """
 

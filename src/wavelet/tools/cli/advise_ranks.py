@@ -45,7 +45,6 @@ class CandidateRun:
 
     Args:
         system: The candidate's name in the table.
-        options: The engine's arguments.
         seconds: The time per step on the slowest rank.
         loss: The loss after the run, averaged over the ranks.
         failure: The error message if the job cannot train with these options.

@@ -87,8 +87,7 @@ _OPTIONS = {
 def with_fine_tuning(command: Callable[..., None], only: Collection[str] = _OPTIONS) -> Callable[..., None]:
     """Add ``--data`` and related options to a command that takes a job or a model. It finds them in `FINE_TUNING`.
 
-    Args:
-        only: The names of the options that the command takes.
+    ``only`` names the options that the command takes.
     """
     parameters = dict(inspect.signature(command, eval_str=True).parameters)
     takes_job = bool(parameters.keys() & {"job", "jobs"})

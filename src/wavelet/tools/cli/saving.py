@@ -59,12 +59,10 @@ class Saver:
 
     Args:
         folder: The checkpoint folder, which is created if necessary.
-        loop: The training loop, whose engine is saved.
         options: The engine's arguments, some of which a resumed run must repeat.
         stop: Tells when a signal asks the run to end early.
         epochs: The number of epochs, or None to repeat forever.
         every: The number of batches between checkpoints, or None to save only at the end.
-        keep: The number of checkpoints to keep.
         schedule: The learning-rate schedule in words, if the options ask for one.
         data: The examples, if they come from ``--data``.
         best: The weights that ``--keep-best`` has kept, which are saved too.

@@ -34,7 +34,6 @@ class Terminated(Exception):
     """A signal has ended the run, and its work is saved.
 
     Args:
-        number: The signal's number.
         saved: A phrase for the user that says what was saved, and where.
     """
 

@@ -351,8 +351,6 @@ def _check_saving(save: Path | None, resume: str, typed: list[str]) -> int | str
     """Validate the checkpoint options, and return what to resume from: ``auto``, ``never`` or a step.
 
     Args:
-        save: The value of ``--save``.
-        resume: The value of ``--resume``.
         typed: The options on the command line that need ``--save``.
 
     Raises:

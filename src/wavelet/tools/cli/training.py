@@ -159,13 +159,11 @@ def run(
     """Train until the end or until a signal. The speed is timed after the warm-up and the recorded batches.
 
     Args:
-        job: The model with its optimizer, loss and data.
         loop: The plain loop or Wavelet's engine, which this function enters and closes.
         waves: The number of waves, which sets the length of the warm-up and how late losses are read.
         steps: The number of batches in the whole run, including those before a resume, or None to count epochs.
         epochs: The number of epochs if ``steps`` is None. The default is one.
         record: Whether to record the timeline of some batches, for a report or a trace.
-        validator: The object that computes the validation metrics.
         validates_epochs: Whether to validate before the first batch of each epoch.
         stop: The signal handler that says when Ctrl-C, SIGTERM or SIGHUP ends the run early.
         phases: The log of the time spent on work other than training, such as checks, audits and validation. The steady
@@ -288,10 +286,7 @@ def _speed(job: Job, num_timed: int, stopwatch: Stopwatch) -> dict[str, Any]:
 
 
 def validate(job: Job, validator: Validator, trained: TrainingResult, stop: StopSignal) -> TrainingResult:
-    """Validate on rank 0, and add the metrics to the result. An error or a signal becomes the result's `failure`.
-
-    ``trained`` is the result of the finished training.
-    """
+    """Validate on rank 0, and add the metrics to the result. An error or a signal becomes the result's `failure`."""
     if job.validation is None or not is_first():
         return trained
     cancelled = "the training is complete, and only the validation is left out"

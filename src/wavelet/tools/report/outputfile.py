@@ -13,9 +13,6 @@ from wavelet._utils.termination import exiting_on_termination
 class OutputFile:
     """A file that will be written at the end of some work.
 
-    Args:
-        force: Whether to overwrite an existing file.
-
     Raises:
         ValueError: The folder does not exist or cannot be written. Or `path` is an invalid name, a folder, a device or
             a pipe, or an existing file without `force`.

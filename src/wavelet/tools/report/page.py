@@ -30,7 +30,6 @@ class RunSummary(NamedTuple):
         samples_per_second: The steady speed, as the terminal shows it.
         is_replayed: Whether the page's plan and timeline come from a copy that ran afterwards.
         accuracy, macro_f1: A classifier's validation scores; None for any other model.
-        classes: The names of a classifier's classes.
     """
 
     samples_per_second: float
@@ -50,13 +49,10 @@ class Page:
 
     Args:
         title: The name of the job.
-        plan: The memory plan.
-        spans: The spans of the timeline.
         measured: Whether the spans were measured in a run, and not predicted by the plan.
         points: The points in the plot of throughput against step memory.
         about: Labelled facts such as the machine, the versions and the command.
         sentences: The conclusions for the top of the page.
-        run: The results of the run that the page reports, or None.
         usages: The memory and the busy cores over time with one wave and with two, if they were recorded.
     """
 
@@ -201,10 +197,7 @@ _SCHEMES = {"light": LIGHT, "dark": DARK}
 
 
 def in_both_schemes(draw: Callable[[Colours], dict[str, Any]]) -> dict[str, dict[str, Any]]:
-    """A figure in light and in dark, between which the page's script chooses.
-
-    ``draw`` is called with the colours of each scheme, and returns the figure in those colours.
-    """
+    """Draw a figure in the light and in the dark colours, between which the page's script chooses."""
     return {name: draw(colours) for name, colours in _SCHEMES.items()}
 
 

@@ -305,7 +305,6 @@ class SimulationPage:
 
     Args:
         title: The heading, which names the model and the cluster.
-        cluster: The simulated cluster.
         outcomes: The outcome of each strategy on that cluster.
         over_ranks: The strategies' outcomes for each number of ranks.
         over_bandwidths: The strategies' outcomes for each bandwidth in bytes per second.

@@ -59,7 +59,6 @@ def measured_spans(events: Iterable[Event], *, num_waves: int, num_blocks: int) 
     Args:
         events: The recorded events, in any order.
         num_waves: The number of waves. Batch n belongs to wave ``n % num_waves``.
-        num_blocks: The number of blocks in the model.
     """
     batches: defaultdict[int, list[Event]] = defaultdict(list)
     for event in events:

@@ -27,5 +27,4 @@ class FastConvolutions(Kernel):
         return self._operators.handlers()
 
     def release(self, *, is_in_block: bool) -> None:
-        """Drop all references to tensors, whether or not the code that follows is checkpointed (``is_in_block``)."""
         self._operators.release()

@@ -29,7 +29,6 @@ class PaperModel(NamedTuple):
     Args:
         title: The model's name as the paper writes it.
         make: A function that builds the model's units, in order.
-        on_cpu: The size of a batch on a CPU.
         on_gpu: The size of a batch on a GPU. For images, this is the paper's size.
         is_text: Whether the model finds the span of an answer in a text. Otherwise it classifies images.
         is_partitioned: Whether the paper uses the model for model parallelism.

@@ -25,9 +25,7 @@ class PaperTask:
         samples: The number of samples in each rank's batch.
         width: The pixels of an image's side, or the tokens of a text.
         device: ``"cpu"``, or ``"cuda"`` to give each rank a GPU of its own.
-        ranks: The number of processes.
         threads: The intra-op threads of each process.
-        rounds: The number of timed rounds.
     """
 
     experiment: str
