@@ -11,8 +11,10 @@ from torch.nn import functional as F
 import wavelet
 from tests.exchange.ranks import run_all
 from tests.optimizations.microbatches.test_same_gradient import contrastive
+from tests.support.refusals import watch_codes
 from tests.support.texts import Text, assert_close, assert_plain, classify, logits, next_token, schedule_as_large, texts
 from wavelet.decisions.faults import RAISE_FAULTS
+from wavelet.decisions.refusal import Code, Feature
 
 FAULT = r"Wavelet's own code raised TypeError .* in wavelet\.\S+, line \d+\. The fault is Wavelet's"
 PLACES = {
@@ -67,31 +69,32 @@ def test_for_users_the_batch_runs_plainly_with_a_warning(place, monkeypatch):
 def test_a_broken_check_is_not_repeated_for_every_batch(monkeypatch):
     monkeypatch.delenv(RAISE_FAULTS)
     engine, model, loss, batch = planted("check for skipping", monkeypatch)
+    codes = watch_codes(monkeypatch)
     with engine:
         with pytest.warns(wavelet.ScheduleWarning, match=FAULT):
             assert_plain(engine, model, loss, batch, path="whole")
         assert_plain(engine, model, loss, batch, path="split trimmed")
-    assert "nothing is skipped because Wavelet's own code raised TypeError" in engine.schedule.reason
+    assert codes[Feature.TOKENS] is Code.OWN_FAULT
 
 
-def test_a_layer_of_torch_that_rejects_a_microbatch_is_the_losss_error():
+def test_a_layer_of_torch_that_rejects_a_microbatch_is_the_losss_error(monkeypatch):
     """No frame of the user's is in this traceback: the loss is torch's own function, with a module for the model."""
-    model = nn.Sequential(nn.Flatten(0), nn.Linear(16, 1))
+    model, codes = nn.Sequential(nn.Flatten(0), nn.Linear(16, 1)), watch_codes(monkeypatch)
     with wavelet.Wavelet(model, None, nn.Module.__call__) as engine:
         assert_plain(engine, model, nn.Module.__call__, torch.randn(8, 2), path="whole")
-    assert "the loss raised RuntimeError in the gradient check" in engine.schedule.reason
+    assert codes[Feature.SPLIT] is Code.RAISED
 
 
-def test_an_index_beyond_a_trimmed_microbatch_is_the_losss_error():
+def test_an_index_beyond_a_trimmed_microbatch_is_the_losss_error(monkeypatch):
     def loss(model, batch):
         return F.cross_entropy(logits(model, batch)[:, position], batch["classes"])
 
-    model, position = Text(), 0
+    model, position, codes = Text(), 0, watch_codes(monkeypatch)
     with wavelet.Wavelet(model, None, loss, microbatches=4) as engine:
         assert_plain(engine, model, loss, texts(), path="split skipping")
         position = texts()["ids"].size(1) - 1
         assert_plain(engine, model, loss, texts(), path="whole")
-    assert "a microbatch raised IndexError" in engine.schedule.reason
+    assert codes[Feature.SPLIT] is Code.RAISED
 
 
 def test_an_error_that_the_plain_loop_has_too_is_raised_without_a_warning(monkeypatch):

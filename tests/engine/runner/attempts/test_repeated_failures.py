@@ -16,8 +16,10 @@ from tests.optimizations.kernels.convolutional.networks import (
 )
 from tests.optimizations.kernels.layout.test_other_code import scripted
 from tests.support.logs import Log
+from tests.support.refusals import watch_codes
 from tests.support.texts import assert_close, gradients
 from wavelet.decisions.faults import RAISE_FAULTS
+from wavelet.decisions.refusal import Code, Feature
 from wavelet.devices.products import native
 from wavelet.engine.runner import runner
 from wavelet.engine.runner.audit import spilling
@@ -53,10 +55,11 @@ def in_an_extension(model, maps):
 
 
 @pytest.mark.parametrize("audit", ["auto", None])
-def test_kernels_with_which_the_loss_raises_are_tried_at_growing_distances(audit):
-    repeated, schedule = train(in_an_extension, audit=audit)
+def test_kernels_with_which_the_loss_raises_are_tried_at_growing_distances(audit, monkeypatch):
+    codes = watch_codes(monkeypatch)
+    repeated, _ = train(in_an_extension, audit=audit)
     assert repeated == [0, 1, 5, 8]
-    assert "channels-last is off because the loss raised RuntimeError in the fast path" in schedule.reason
+    assert codes[Feature.CHANNELS_LAST] is Code.RAISED
 
 
 def test_they_come_back_once_the_cause_has_gone():
@@ -89,10 +92,11 @@ def test_an_error_that_the_plain_loop_has_too_costs_nothing():
 def test_a_fault_of_our_own_is_remembered_too(name, monkeypatch):
     monkeypatch.delenv(RAISE_FAULTS)
     monkeypatch.setattr(f"wavelet.{name}", None)
+    codes = watch_codes(monkeypatch)
     with pytest.warns(wavelet.ScheduleWarning, match="The fault is Wavelet's"):
-        repeated, schedule = train(lambda model, maps: model.norm(maps))
+        repeated, _ = train(lambda model, maps: model.norm(maps))
     assert repeated == [0, 1, 5, 8]
-    assert "channels-last is off because Wavelet's own code raised TypeError" in schedule.reason
+    assert codes[Feature.CHANNELS_LAST] is Code.OWN_FAULT
 
 
 @pytest.mark.parametrize("has_plain_way", [True, False])
