@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from functools import cache, partial
 from typing import NamedTuple
 
+import pytest
 import torch
 
 from wavelet._utils._torch import processor
@@ -68,6 +69,8 @@ def rounding_as_amx():
 @contextmanager
 def lowered_precision(family):
     """Allow oneDNN to compute float32 in bfloat16. For "matmul", that is what the precision "medium" does on a CPU."""
+    if not hasattr(torch.backends.mkldnn, family):
+        pytest.skip("this torch has no precision for each family of operators")
     settings = getattr(torch.backends.mkldnn, family)
     before, settings.fp32_precision = settings.fp32_precision, "bf16"
     try:

@@ -6,6 +6,7 @@ import pytest
 import torch
 
 import wavelet
+from tests.support.logs import Log
 from tests.support.texts import Text, classify, next_token, path_of, texts
 from wavelet.devices import make_own_device
 from wavelet.engine.runner.effects.guard import once_for_each_batch
@@ -49,9 +50,10 @@ def test_a_rehearsal_outdates_the_search():
 
 @pytest.mark.parametrize("size", [1, 3], ids=["alone", "overlapping"])
 def test_a_list_that_is_new_in_each_update_is_restored_after_a_failed_attempt(size):
-    holder = types.SimpleNamespace(sizes=[])
+    holder, calls = types.SimpleNamespace(sizes=[]), Log()
 
     def loss(model, batch):
+        calls.append(update)
         holder.sizes.append(len(batch["ids"]))
         result = next_token(model, batch)
         return result.sqrt() if update == 4 else result  # a new operator, for which the attempt is abandoned
@@ -61,4 +63,4 @@ def test_a_list_that_is_new_in_each_update_is_restored_after_a_failed_attempt(si
             holder.sizes = []
             engine.backward_many([texts(update)] * size)
             assert holder.sizes == [len(texts(update)["ids"])] * size
-            assert update != 4 or engine.schedule.audit.batch >= 4 * size
+    assert sum(number == 4 for number in calls) > size
