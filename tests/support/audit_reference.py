@@ -17,7 +17,7 @@ def reference_error(model, loss, batch):
     with mock.patch.object(spilling, "MIN_SPILLED_BYTES", 0), wavelet.Wavelet(model, None, loss) as engine:
         workspace = engine.runtime._runner.workspace
         workspace.model.refresh()
-        reference = runs.run_plainly(workspace, engine.runtime._device, batch, GradientRequest.constant(1.0))
+        reference = runs.run_plainly(workspace, batch, GradientRequest.constant(1.0))
     value = loss(model, copy.deepcopy(batch))
     value.backward()
     gradient = runs.projection_of(list(model.parameters()))

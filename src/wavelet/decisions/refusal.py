@@ -238,10 +238,8 @@ def blames_fast_path(error: BaseException) -> bool:
     return isinstance(error, Refused) and error.refusal.feature.is_part_of_fast_path
 
 
-def refusal_to_state(refusal: Refusal | None) -> dict[str, str] | None:
+def refusal_to_state(refusal: Refusal) -> dict[str, str]:
     """Return the plain values that are stored."""
-    if refusal is None:
-        return None
     return {
         "code": refusal.code.value,
         "text": refusal.text,

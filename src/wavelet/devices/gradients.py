@@ -147,7 +147,7 @@ def has_gradients(parameters: Iterable[Tensor]) -> bool:
     return any(map(operator.is_not, map(operator.attrgetter("grad"), parameters), itertools.repeat(None)))
 
 
-def take_gradients(parameters: Sequence[nn.Parameter]) -> Gradients:
+def take_gradients(parameters: Sequence[Tensor]) -> Gradients:
     """Return the parameters' gradients, and set each ``.grad`` to None."""
     gradients: Gradients = []
     for parameter in parameters:
@@ -156,7 +156,7 @@ def take_gradients(parameters: Sequence[nn.Parameter]) -> Gradients:
     return gradients
 
 
-def give_gradients(parameters: Sequence[nn.Parameter], gradients: Gradients) -> None:
+def give_gradients(parameters: Sequence[Tensor], gradients: Gradients) -> None:
     """Assign gradients from `take_gradients` to the parameters' ``.grad``. An empty list changes nothing."""
     for parameter, gradient in zip(parameters, gradients, strict=False):
         parameter.grad = gradient

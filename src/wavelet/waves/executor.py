@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import threading
 import weakref
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -43,24 +44,27 @@ class Forwarded(NamedTuple):
     around: Callable[[], AbstractContextManager[Any]] = nullcontext
 
 
-class Work(Protocol):
-    """The microbatches of one batch, or the batches of one update."""
+class Work(ABC):
+    """The microbatches of one batch, or the batches of one update. By default no other rank waits for them."""
 
     direct: bool
     """Whether weight gradients may be computed apart from autograd, which changes their last bits."""
     is_bounded: bool
     """Whether the work must take no more memory than a budget has measured for it."""
-    on_complete: Callable[[Tensor], None] | None
+    on_complete: Callable[[Tensor], None] | None = None
     """Called during the last backward with parameters whose gradient is complete."""
 
+    @abstractmethod
     def forward(self, index: int, turns: Turns) -> Forwarded:
         """Run the forward of a microbatch."""
 
     def last_loss(self, loss: Tensor) -> Tensor:
         """Return what the last backward starts from, given its weighted loss."""
+        return loss
 
     def last_backward(self) -> AbstractContextManager[Any]:
         """Return the context in which the last backward runs."""
+        return nullcontext()
 
 
 class Executor:

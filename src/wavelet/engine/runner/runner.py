@@ -85,8 +85,9 @@ class Runner:
         first: Runner | None = None,
     ) -> None:
         self._model = model
-        self._device = device
         self._options = options
+        executor = Executor(model.device, options.timeout)
+        self.workspace = Workspace(model, device, options, executor, Rollback(model, device), self.work_type)
         has_budget = options.memory_limit is not None
         first_chooser = first.chooser if first else None
         self.chooser: Chooser = self.chooser_type(
@@ -97,14 +98,12 @@ class Runner:
         if has_budget:
             from wavelet.engine.runner.budget import planner, recovery  # the default path does not load them
 
-            self.planner = planner.BudgetPlanner(model, optimizer, device, exchange, options, self.chooser, waves)
+            self.planner = planner.BudgetPlanner(self.workspace, optimizer, exchange, self.chooser, waves)
             self._recovery_for = partial(recovery.BudgetRecovery, self.planner)
         unbounded = self.chooser if self.planner is None else self.planner.ample.chooser
         self.listing: Listing = self.listing_type(unbounded.fast_paths.parts, waves, first.listing if first else None)
         self.released: ReleasedSplit | None = None
-        executor = Executor(model.device, options.timeout)
-        self.workspace = Workspace(model, options, executor, Rollback(model, device), self.work_type)
-        self.auditor: Auditor = Auditor(self.workspace, device, first.auditor.records if first else None)
+        self.auditor: Auditor = Auditor(self.workspace, first.auditor.records if first else None)
         self.checkers = [self.chooser.splitter, self.chooser.fast_paths.skipper, self.auditor]
         if self.planner is not None:
             self.checkers += self.planner.meter, unbounded.splitter, unbounded.fast_paths.skipper
@@ -143,7 +142,7 @@ class Runner:
         self.point_at(context)
         self._prepare()
         audit = BatchAudit(self.auditor, context, request)
-        recovery = self._recovery_for(self._model, self._device, request, peers, audit.standing)
+        recovery = self._recovery_for(self.workspace, request, peers, audit.standing)
         retry = recovery.retry
         with self._model.interference, peers.batch(retry):
             choice, attempt = self._try(
@@ -172,7 +171,7 @@ class Runner:
         """Choose, audit and count a batch without training on it. The returned schedule has the audit's findings."""
         self.point_at(context)
         audit = BatchAudit(self.auditor, context, request)
-        recovery = self._recovery_for(self._model, self._device, request, Peers(), audit.standing)
+        recovery = self._recovery_for(self.workspace, request, Peers(), audit.standing)
         with self._model.interference:
             choice, attempt = self._try(partial(choose, recovery.retry), audit, recovery, trains=False)
         recovery.retry.warn_of_fault()
@@ -288,7 +287,7 @@ class Runner:
                     attempt = None
                 choice = recovery.peers.agree_on(choice)
                 self.is_skipping = choice.skips
-                attempt = recovery.next_attempt(self.workspace, audit.watching(choice))
+                attempt = recovery.next_attempt(audit.watching(choice))
                 may_decline = number == 0 or self.declines_after_failure
                 is_declined = declines_plain and may_decline and not choice.features
                 if trains and not is_declined:

@@ -55,6 +55,7 @@ class EngineCore:
     def __init__(self, model: nn.Module, optimizer: Optimizer, options: Options, waves: int) -> None:
         self.optimizer = optimizer
         self.options = options
+        self.waves = waves
         self.model = Model(model, optimizer, compile=options.compile)
         self.device = make_own_device(self.model.device)
         self.calls = OneCall()
@@ -80,14 +81,7 @@ class EngineCore:
             from wavelet.engine.synchronous.ranks import rank_sync  # a single rank loads neither this nor sharded
 
             self.ranks = rank_sync.RankSync(
-                self.exchange,
-                self.model,
-                optimizer,
-                waves=waves,
-                accumulate=options.settings.accumulate,
-                timeout=options.timeout,
-                bounded=options.memory_limit is not None,
-                corrects=self._may_need_corrections,
+                self.exchange, self.model, optimizer, options, waves, corrects=self._may_need_corrections
             )
         self._forgotten = weakref.finalize(self, self.exchange.forget)
         self._overlap_obstacle = lasting_obstacle(options, model, optimizer)

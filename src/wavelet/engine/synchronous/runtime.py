@@ -47,9 +47,9 @@ class SynchronousRuntime(Runtime):
         self._device = self._core.device
         self._runner = self._core.runner
         self.exchange = self._core.exchange
-        self._overlapper = Overlapper(self._runner, self._device, waves)
+        self._overlapper = Overlapper(self._runner, waves)
         many = ManyBatches(self._core, self._overlapper)
-        self._steps = StepCalls(self._core, many, self._scheduling, waves)
+        self._steps = StepCalls(self._core, many, self._scheduling)
         self._backwards = BackwardCalls(self._core, many, self._steps.begin_update)
         self._inherited: dict[str, Any] = {}  # what a migrated state says about the program that saved it
         self._checkers = self._runner.checkers

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from wavelet._utils._torch.parametrizations import without_setting_to_itself
 from wavelet.decisions.refusal import Refusal, Refused
+from wavelet.devices.device import Device
 from wavelet.engine.common.options import Options
 from wavelet.engine.runner.attempts.attempt_verifier import AttemptVerifier
 from wavelet.engine.runner.attempts.gradient import BatchGradient
@@ -37,6 +38,7 @@ class Workspace(NamedTuple):
     """
 
     model: Model
+    device: Device
     options: Options
     executor: Executor
     rollback: Rollback
@@ -82,7 +84,7 @@ class Attempt:
         self.obstacle: Refusal | None = None
 
     def __enter__(self) -> Attempt:
-        model, options, _, rollback, work_type = self.workspace
+        model, _, options, _, rollback, work_type = self.workspace
         self._peers.begin()  # on one rank too, where it moves an accumulated gradient into .grad
         self.saved = rollback.prepare(restores_modules=self.choice.is_checked_split or self.choice.is_overlapped)
         precautions = Precautions.of(model, options, self.choice, self._peers, is_repeated=self._is_repeated)

@@ -71,7 +71,6 @@ class ForwardVerification:
         self._verdict = verdict
         self._alarms = alarms
         self._leaks = Leaks()
-        self._has_leak_alarm = False
         self._has_leaked = False
         self._state, self._loss_state = saved.modules, saved.loss_state
         self._observer = OperatorObserver(
@@ -181,18 +180,15 @@ class ForwardVerification:
 
     def add_leak_alarm(self) -> None:
         """Queue the padding test of `after_backwards`, to be read with other alarms. All backwards must have run."""
-        if self._verdict is not None and not self._has_leak_alarm:
-            self._has_leak_alarm = True
+        if self._verdict is not None:
             self._alarms.add(self._leaks.any(), self._note_leak)
 
     def after_backwards(self, *, can_repeat: bool) -> None:
-        """Verify rule 4 for a split batch. If it is broken and the gradient is already shared, warn instead.
+        """Verify rule 4 once the alarms are read. If it is broken and the gradient is already shared, warn instead.
 
         ``can_repeat`` says that the batch can still be repeated, because other ranks either do not have its gradient or
         accept a correction.
         """
-        self.add_leak_alarm()
-        self._alarms.read()
         if self._verdict is None or not self._has_leaked:
             return
         self._verdict.note_read_padding()

@@ -39,7 +39,7 @@ from wavelet.model.graph import Graph
 from wavelet.model.loss import num_targets
 from wavelet.optimizations.microbatches.microbatch import Microbatch, Result
 from wavelet.optimizations.microbatches.weighting import weighted
-from wavelet.waves.executor import Forwarded
+from wavelet.waves.executor import Forwarded, Work
 from wavelet.waves.progress_events import Watcher
 from wavelet.waves.turns import Turns
 from wavelet.waves.weight_gradients import Convolution, find_weight_gradients
@@ -48,8 +48,8 @@ _FREEZES = Refusal(Code.CHANGES_STATE, "the forward freezes trained parameters f
 _LITTLE_TO_DO = Refusal(Code.NOT_FASTER, "a second wave would have too little to do", Feature.SECOND_WAVE)
 
 
-class BatchGradient:
-    """The forwards of an attempt, and the steps around its backwards. Implements `wavelet.waves.executor.Work`.
+class BatchGradient(Work):
+    """The forwards of an attempt, and the steps around its backwards.
 
     Args:
         choice: The microbatches, the schedule and the features of the attempt.

@@ -19,14 +19,12 @@ from collections.abc import Sequence
 
 from wavelet.decisions.faults import is_own_fault
 from wavelet.decisions.refusal import Code, Refusal, Refused, Unsuitable
-from wavelet.devices import Device
 from wavelet.devices.gradients import Gradients
 from wavelet.engine.runner.attempts.attempt import Attempt, Workspace
 from wavelet.engine.runner.attempts.shares import GradientRequest
 from wavelet.engine.runner.audit.auditor import AuditFailed
 from wavelet.engine.runner.audit.comparison import AuditAgain
 from wavelet.engine.runner.choosing.choice import BatchChoice
-from wavelet.engine.runner.model import Model
 from wavelet.engine.runner.ranks.correction import Correction, LocalPeers
 from wavelet.engine.runner.ranks.peers import Peers
 from wavelet.model.program import NewProgram
@@ -52,10 +50,9 @@ class Recovery:
     _is_bounded = False  # whether there is a memory budget; `BudgetRecovery` overrides it
 
     def __init__(
-        self, model: Model, device: Device, request: GradientRequest, peers: Peers, standing: Sequence[Refusal]
+        self, workspace: Workspace, request: GradientRequest, peers: Peers, standing: Sequence[Refusal]
     ) -> None:
-        self._model = model
-        self._device = device
+        self._workspace = workspace
         self._correction: Correction | None = None
         self._suspect: Refusal | None = None  # the last feature that an audit has blamed
         self._has_choice_faulted = False
@@ -66,10 +63,10 @@ class Recovery:
         self._request = request
         self.peers = peers
 
-    def next_attempt(self, workspace: Workspace, choice: BatchChoice) -> Attempt:
+    def next_attempt(self, choice: BatchChoice) -> Attempt:
         """Make an attempt with the request and the peers that hold now."""
         is_repeated = any(refusal not in self._standing for refusal in self.retry.refusals.values())
-        return Attempt(workspace, choice, self._request, self.peers, is_repeated=is_repeated)
+        return Attempt(self._workspace, choice, self._request, self.peers, is_repeated=is_repeated)
 
     def prepare_retry(self, error: Exception, attempt: Attempt | None) -> bool:
         """Prepare the next attempt after ``error`` and return True, or return False if no attempt could succeed.
@@ -104,7 +101,7 @@ class Recovery:
         if self._has_garbage:
             self._has_garbage = False
             gc.collect()
-            self._device.give_back()
+            self._workspace.device.give_back()
 
     def take_correction(self) -> Gradients | None:
         """After the last attempt, return the correction to a gradient that was already sent; usually None."""
@@ -132,7 +129,7 @@ class Recovery:
 
     def _after_attempt(self, error: Exception, attempt: Attempt) -> bool:
         if isinstance(error, CallsDDP):
-            self._model.note_outside(error.wrapper)  # from now on all batches run as in the plain loop
+            self._workspace.model.note_outside(error.wrapper)  # from now on all batches run as in the plain loop
             self.retry.start_over()
             return True
         if isinstance(error, Unsuitable):
@@ -161,6 +158,6 @@ class Recovery:
 
     def _take_back(self, error: Refused, attempt: Attempt) -> None:
         """Make the next attempts compute, on this rank alone, a correction to the gradient that ``attempt`` sent."""
-        self._correction = Correction(self._model, attempt, error.refusal)
+        self._correction = Correction(attempt, error.refusal)
         self._request = self._correction.request
         self.peers = LocalPeers()

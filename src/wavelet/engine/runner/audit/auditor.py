@@ -27,10 +27,9 @@ from dataclasses import replace
 from wavelet._utils.phases import Phase
 from wavelet.decisions.refusal import Code, Feature, NeedForOneCall, Refusal, Refused, Scope
 from wavelet.decisions.stored import ByKind
-from wavelet.devices import Device
 from wavelet.engine.runner.attempts.attempt import Attempt, Workspace
 from wavelet.engine.runner.attempts.shares import GradientRequest
-from wavelet.engine.runner.audit import parts
+from wavelet.engine.runner.audit import parts, real_run
 from wavelet.engine.runner.audit.baseline import Difference, Inconclusive, NoRoom, Unrepeatable, warn_of_failure
 from wavelet.engine.runner.audit.comparison import AuditAgain, BatchComparison
 from wavelet.engine.runner.audit.records import AuditRecord, fingerprint_of_weights, is_wider, traits_of, widths_of
@@ -74,9 +73,8 @@ class Auditor(CheckClock):
             not change this flag, since they are compared with the same run of the plain loop.
     """
 
-    def __init__(self, workspace: Workspace, device: Device, records: ByKind[AuditRecord] | None = None) -> None:
+    def __init__(self, workspace: Workspace, records: ByKind[AuditRecord] | None = None) -> None:
         self._workspace = workspace
-        self._device = device
         self.records = ByKind(AuditRecord) if records is None else records
         self.is_watched = False
         self.is_comparing_real_run = False
@@ -95,7 +93,7 @@ class Auditor(CheckClock):
         """Run a real attempt, and commit it if it matches the plain loop. It is timed as a step, not as an audit."""
         self.is_comparing_real_run = True
         try:
-            return comparison.commit_if_equal(real)
+            return real_run.commit_if_equal(real, comparison.baseline)
         finally:
             self.is_comparing_real_run = False
 
@@ -113,7 +111,7 @@ class Auditor(CheckClock):
         """Return the comparison that serves all choices for a batch, starting with the choice ``first``."""
         self.began_with_whole_batch = first.split.is_whole and not first.skips
         record, is_first = self.records[context.kind], not self.num_checks
-        return BatchComparison(self._workspace, self._device, context, record, request, max_samples, is_first=is_first)
+        return BatchComparison(self._workspace, context, record, request, max_samples, is_first=is_first)
 
 
 class BatchAudit:

@@ -14,7 +14,6 @@ from wavelet.batch.padding import FindSides
 from wavelet.batch.rows import fields_of
 from wavelet.decisions.faults import is_own_fault, who_raised
 from wavelet.decisions.refusal import Code, Feature, Refusal, Refused, Scope
-from wavelet.devices import Device
 from wavelet.devices.available_memory import is_allocation_failure
 from wavelet.engine.runner.attempts.attempt import Attempt, Workspace
 from wavelet.engine.runner.attempts.shares import GradientRequest
@@ -91,7 +90,6 @@ class Baseline:
     def __init__(
         self,
         workspace: Workspace,
-        device: Device,
         request: GradientRequest,
         batch: Any,
         sides_of: FindSides,
@@ -102,7 +100,7 @@ class Baseline:
         self._workspace = workspace
         self.batch = batch
         self._sides_of = sides_of
-        self._run = partial(run_plainly, workspace, device, batch, request)
+        self._run = partial(run_plainly, workspace, batch, request)
         self._measured: Measurements = {}
         self.reference = self._run(traces=traces, reads_terms=reads_terms)
 

@@ -23,7 +23,6 @@ from typing import Any
 from wavelet.batch.rows import Rows
 from wavelet.decisions.faults import is_due_to_the_loss
 from wavelet.decisions.refusal import Code, Refused
-from wavelet.devices import Device
 from wavelet.devices.available_memory import is_allocation_failure
 from wavelet.engine.runner.attempts.attempt import Attempt, Workspace
 from wavelet.engine.runner.attempts.shares import GradientRequest
@@ -82,7 +81,6 @@ class BatchComparison:
     def __init__(
         self,
         workspace: Workspace,
-        device: Device,
         context: BatchContext,
         record: AuditRecord,
         request: GradientRequest,
@@ -91,7 +89,6 @@ class BatchComparison:
         is_first: bool,
     ) -> None:
         self._workspace = workspace
-        self._device = device
         self._context = context
         self._record = record
         self._request = GradientRequest.constant(request.estimate or 1.0, request.multiplier)
@@ -99,8 +96,14 @@ class BatchComparison:
         self._traces = is_first
         self._reads_terms = False
         self._stand_ins = record.stand_ins
-        self._baseline: Baseline | None = None  # of the batch, or of the part that the last candidate has
+        self._baseline: Baseline | None = None
         self.share = 0.0
+
+    @property
+    def baseline(self) -> Baseline:
+        """The plain loop's results for the batch, or for the part that the last candidate has."""
+        assert self._baseline is not None
+        return self._baseline
 
     def candidate(self, choice: BatchChoice) -> Attempt:
         """Run the plain loop, and return the attempt to `compare` with it. Raises `Inconclusive`."""
@@ -110,8 +113,7 @@ class BatchComparison:
             self._reads_terms = awaits_whole_batch
             with self._with_more_samples_if_inconclusive():
                 choice = self._run_reference(choice)
-        assert self._baseline is not None
-        if awaits_whole_batch and not (self.share == 1 and self._baseline.can_complete_checks()):
+        if awaits_whole_batch and not (self.share == 1 and self.baseline.can_complete_checks()):
             raise AuditAgain
         is_trial = self.share < 1 or self._context.tuning.audit is None
         return candidate_for(self._workspace, choice, self._request, is_trial=is_trial, stand_ins=self._stand_ins)
@@ -124,12 +126,11 @@ class BatchComparison:
             AuditAgain: The next candidate will be made in another way.
             Exception: Any error that the attempt raises.
         """
-        assert self._baseline is not None
         awaits_whole_batch = candidate.choice.awaits_whole_batch
         try:
             with self._with_more_samples_if_inconclusive():
                 found = self._run_candidate(candidate)
-                difference = self._baseline.difference(candidate, found)
+                difference = self.baseline.difference(candidate, found)
         except Exception:
             if awaits_whole_batch:  # the check may know the cause, and a way that passes
                 raise AuditAgain from None
@@ -143,22 +144,15 @@ class BatchComparison:
 
     def for_real_run(self, choice: BatchChoice) -> BatchChoice | None:
         """Return the choice with the audit's stand-ins, if its real attempt can take the place of the candidate."""
-        assert self._baseline is not None
-        if self.share < 1 or not real_run.can_be_compared(choice, self._context, self._baseline.reference):
+        if self.share < 1 or not real_run.can_be_compared(choice, self._context, self.baseline.reference):
             return None
         return choice.for_rerun(Rerun(has_dropout=True, stand_ins=self._stand_ins))
 
-    def commit_if_equal(self, real: Attempt) -> Difference | None:
-        """Run the real attempt, and return how it differs from the plain loop. Return None if it was undone."""
-        assert self._baseline is not None
-        return real_run.commit_if_equal(real, self._baseline)
-
     def fault_with_more_padding(self, candidate: Attempt) -> Difference | None:
         """Compare a candidate's features on samples with more padding (rule 6). Return the fault, or None."""
-        assert self._baseline is not None
-        context = replace(self._context, batch=self._baseline.batch)
-        norm = norm_of(self._baseline.reference.outcome.gradient)
-        return fault_with_more_padding(candidate, context, self._device, norm)
+        context = replace(self._context, batch=self.baseline.batch)
+        norm = norm_of(self.baseline.reference.outcome.gradient)
+        return fault_with_more_padding(candidate, context, norm)
 
     def passes_with_more_padding(self, candidate: Attempt) -> bool:
         """Whether `fault_with_more_padding` neither finds a fault nor raises. A later comparison explains either."""
@@ -169,8 +163,7 @@ class BatchComparison:
 
     def _completes_checks(self, candidate: Attempt) -> bool:
         """Make the comparisons that a check has left to the audit, and return whether they pass."""
-        assert self._baseline is not None
-        return self.passes_with_more_padding(candidate) and self._baseline.completes_checks(candidate)
+        return self.passes_with_more_padding(candidate) and self.baseline.completes_checks(candidate)
 
     @contextmanager
     def _with_more_samples_if_inconclusive(self) -> Iterator[None]:
@@ -188,8 +181,7 @@ class BatchComparison:
         """Run the plain loop, and return ``choice`` adapted to the samples that the plain loop has taken."""
         with inconclusive_if_it_raises():
             part = self._run_largest_part(choice)
-        assert self._baseline is not None
-        outcome = self._baseline.reference.outcome
+        outcome = self.baseline.reference.outcome
         if not outcome.is_finite:
             raise Inconclusive("the plain loop's loss or gradient is not finite")
         # After the first audit, the samples may have been learned.
@@ -208,9 +200,8 @@ class BatchComparison:
         return part_choice
 
     def _run_candidate(self, candidate: Attempt) -> BatchOutcome:
-        assert self._baseline is not None
         try:
-            return run_candidate(candidate, self._device, self._baseline.reference)
+            return run_candidate(candidate, self.baseline.reference)
         except Exception as error:
             ledger = candidate.choice.ledger
             may_try_in_range = ledger is not None and ledger.has_padding and ledger.stand_ins is StandIns.OUTLIERS
@@ -231,14 +222,13 @@ class BatchComparison:
             return
 
         def unequal_in_another_run(stand_ins: StandIns) -> set[str]:
-            assert self._baseline is not None
             assert candidate.choice.ledger is not None
             is_trial = candidate.choice.ledger.is_trial
             attempt = candidate_for(
                 self._workspace, candidate.choice, self._request, is_trial=is_trial, stand_ins=stand_ins
             )
-            other = run_candidate(attempt, self._device, self._baseline.reference)
-            return unequal_kept_values(found, other, self._baseline.paddings())
+            other = run_candidate(attempt, self.baseline.reference)
+            return unequal_kept_values(found, other, self.baseline.paddings())
 
         milder = StandIns.EXTREMES if self._stand_ins is StandIns.OUTLIERS else StandIns.USUAL
         names = unequal_in_another_run(milder)
@@ -261,8 +251,7 @@ class BatchComparison:
         size = min(rows.size, max(fewest, self._max_samples or rows.size))
         if choice.room is not None and fewest == rows.size:  # nothing smaller could be measured
             self._run(self._context.batch)
-            assert self._baseline is not None
-            _require_room_for_kernels(self._workspace.model, self._baseline, choice)
+            _require_room_for_kernels(self._workspace.model, self.baseline, choice)
             return None
         if choice.room is not None:
             try:
@@ -323,22 +312,16 @@ class BatchComparison:
             assert attempt.choice.ledger is not None
             attempt.choice.ledger.note_measured()
             with suppress(Exception):  # the comparison will meet the same error, and explain it
-                run_candidate(attempt, self._device, baseline.reference)
+                run_candidate(attempt, baseline.reference)
 
     def _run(self, batch: Any) -> None:
         self._baseline = self._baseline_of(batch)
-        self._device.give_back()
+        self._workspace.device.give_back()
 
     def _baseline_of(self, batch: Any) -> Baseline:
         traces, self._traces = self._traces, False
         return Baseline(
-            self._workspace,
-            self._device,
-            self._request,
-            batch,
-            self._context.sides_of,
-            traces=traces,
-            reads_terms=self._reads_terms,
+            self._workspace, self._request, batch, self._context.sides_of, traces=traces, reads_terms=self._reads_terms
         )
 
 

@@ -15,7 +15,6 @@ from torch import Tensor
 
 from wavelet.batch.padding import Side
 from wavelet.batch.rows import Rows, fields_of, map_fields
-from wavelet.devices import Device
 from wavelet.engine.runner.attempts.attempt import Attempt
 from wavelet.engine.runner.audit import parts
 from wavelet.engine.runner.audit.baseline import Baseline, Difference, Inconclusive, inconclusive_if_it_raises
@@ -29,7 +28,7 @@ from wavelet.safety.checks.sampling import shortest_with_labels
 from wavelet.safety.checks.stand_ins import StandIns
 
 
-def fault_with_more_padding(audited: Attempt, context: BatchContext, device: Device, norm: float) -> Difference | None:
+def fault_with_more_padding(audited: Attempt, context: BatchContext, norm: float) -> Difference | None:
     """Compare an attempt's features with the plain loop on heavily padded samples. Return the fault, or None.
 
     Args:
@@ -48,7 +47,7 @@ def fault_with_more_padding(audited: Attempt, context: BatchContext, device: Dev
     for rows in _samples_to_try(choice, context):
         try:
             with inconclusive_if_it_raises():
-                return _first_fault(audited, rows, context, device, norm)
+                return _first_fault(audited, rows, context, norm)
         except Inconclusive:
             was_rejected = True
     if was_rejected and is_owed_to_check:  # the check does not skip, and so may still be able to compare them
@@ -89,9 +88,9 @@ def _few_and_then_all(rows: Rows, sides: Sequence[Side], choice: BatchChoice) ->
         yield from with_more_padding(rows, list(range(rows.size)), sides, may_widen=may_widen)
 
 
-def _first_fault(audited: Attempt, rows: Rows, context: BatchContext, device: Device, norm: float) -> Difference | None:
+def _first_fault(audited: Attempt, rows: Rows, context: BatchContext, norm: float) -> Difference | None:
     """Compare these samples. Raises `Inconclusive`, or whatever they make the loss or an attempt raise."""
-    baseline = Baseline(audited.workspace, device, audited.request, rows.batch, context.sides_of)
+    baseline = Baseline(audited.workspace, audited.request, rows.batch, context.sides_of)
     plain = baseline.reference.outcome
     lacks_gradient = context.tuning.purpose.has_gradient and norm_of(plain.gradient) <= LEAST_GRADIENT * norm
     if not plain.is_finite or lacks_gradient:
@@ -100,7 +99,7 @@ def _first_fault(audited: Attempt, rows: Rows, context: BatchContext, device: De
     stand_ins = (ledger and ledger.stand_ins) or StandIns.OUTLIERS
     for way in _ways_for(rows, _for_made_up_samples(audited.choice), context):
         candidate = candidate_for(audited.workspace, way, audited.request, is_trial=True, stand_ins=stand_ins)
-        difference = baseline.difference(candidate, run_candidate(candidate, device, baseline.reference))
+        difference = baseline.difference(candidate, run_candidate(candidate, baseline.reference))
         if not difference.is_rounding:
             return difference._replace(where=" on samples with more padding")
     return None

@@ -23,8 +23,9 @@ from wavelet._utils._torch.tensors import EagerDispatchMode, without_dispatch_mo
 from wavelet._utils._torch.wrappers import abandon_forward
 from wavelet._utils.blame import delegate
 from wavelet.decisions.refusal import Code, Refused
-from wavelet.devices import Device, move
+from wavelet.devices import move
 from wavelet.devices.device import RandomState
+from wavelet.devices.gradients import give_gradients, take_gradients
 from wavelet.engine.runner.attempts.attempt import Attempt, Workspace
 from wavelet.engine.runner.attempts.shares import GradientRequest
 from wavelet.engine.runner.audit.conduct import Conduct, has_features, needs_sandbox
@@ -76,7 +77,6 @@ class Reference(NamedTuple):
 
 def run_plainly(
     workspace: Workspace,
-    device: Device,
     batch: Any,
     request: GradientRequest,
     *,
@@ -100,14 +100,14 @@ def run_plainly(
     with ExitStack() as stack:
         stack.callback(activations.close)
         stack.enter_context(model.without_ddp())
-        sandbox, saved = stack.enter_context(traceless(workspace, device, model.others.values()))
+        sandbox, saved = stack.enter_context(traceless(workspace, model.others.values()))
         state, loss_state = saved.modules, saved.loss_state
         if rounding is not None:  # inside the sandbox, it sees each product in the precision that the loss asks for
             stack.enter_context(rounding)
         state.add_all(loss_state.modules)
         num_named = len(state.called)
         first_node = next_node_number()
-        random_state = RandomState(device)
+        random_state = RandomState(workspace.device)
         with (
             activations.of_activations(),
             _without_masks(model) as masks,
@@ -132,7 +132,7 @@ def run_plainly(
         trained = _trained_in(graph, model)
         with without_autocast(model.device), reusing_gradients(graph):
             if model.sharded_modules():  # FSDP moves each gradient to its shard
-                stack.enter_context(_without_gradients(trained))
+                stack.callback(give_gradients, trained, take_gradients(trained))
                 delegate(scaled.backward)
                 gradient = projection_of(trained)
             else:
@@ -171,15 +171,15 @@ def candidate_for(
     return Attempt(workspace, compared, request, LocalPeers(), is_repeated=True)
 
 
-def run_candidate(attempt: Attempt, device: Device, reference: Reference) -> BatchOutcome:
+def run_candidate(attempt: Attempt, reference: Reference) -> BatchOutcome:
     """Run and verify an attempt from `candidate_for`, and undo it. It raises whatever the real attempt would."""
     with ExitStack() as stack:
         # The attempt watches the calls of modules itself, and there can be only one watcher.
-        isolation = traceless(attempt.workspace, device, reference.others, watches=False)
+        isolation = traceless(attempt.workspace, reference.others, watches=False)
         sandbox, saved = stack.enter_context(isolation)
         sandbox.end_forward()  # the attempt has backwards of its own
         sandbox.ignore_gradients_of(reference.trained)
-        stack.enter_context(_without_gradients(reference.trained))
+        stack.callback(give_gradients, reference.trained, take_gradients(reference.trained))
         stack.enter_context(attempt)
         attempt.run()
         attempt.gradient.complete()
@@ -214,14 +214,14 @@ def outcome_of(attempt: Attempt, reference: Reference, saved: SavedState) -> Bat
 
 @contextmanager
 def traceless(
-    workspace: Workspace, device: Device, others: Iterable[nn.Module], *, watches: bool = True
+    workspace: Workspace, others: Iterable[nn.Module], *, watches: bool = True
 ) -> Iterator[tuple[Sandbox, SavedState]]:
     """Surround a run of an audit, which is a `rehearsal` in a sandbox and without the other ranks.
 
     Afterwards the model's modules are restored, and so are the ``others`` that the loss is known to call, such as a
     teacher. With ``watches``, any further module that the run calls is found and restored too.
     """
-    model = workspace.model
+    model, device = workspace.model, workspace.device
     is_gathering = bool(model.sharded_modules())
     may_widen = precision_of_checks(workspace.options).may_widen
     sandbox = Sandbox(model.module, lets_fsdp_work=is_gathering, allows_writes=True, may_widen=may_widen)
@@ -242,15 +242,6 @@ def _without_masks(model: Model) -> AbstractContextManager[Any]:
     if model.device.type != "cpu":  # a GPU's dropout scales the gradient even in the sandbox, on both sides
         return nullcontext()
     return WithoutMasks() if allows_function_mode(model.all_modules()) else nullcontext()
-
-
-@contextmanager
-def _without_gradients(tensors: Sequence[Tensor]) -> Iterator[None]:
-    with ExitStack() as stack:
-        for tensor in tensors:
-            stack.callback(setattr, tensor, "grad", tensor.grad)
-            tensor.grad = None
-        yield
 
 
 def _trained_in(graph: Graph, model: Model) -> list[Tensor]:

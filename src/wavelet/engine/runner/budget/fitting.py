@@ -24,7 +24,7 @@ from torch import nn
 
 from wavelet.batch.shapes import shapes_in
 from wavelet.decisions.faults import is_due_to_the_loss
-from wavelet.engine.runner.budget.meter import Meter
+from wavelet.engine.runner.budget.meter import MeasuredStep, Meter
 from wavelet.optimizations.microbatches.split import Split
 from wavelet.optimizations.skipping.fast_path import FastPath
 from wavelet.waves.memory.footprint import Footprint
@@ -146,7 +146,7 @@ class Fitting:
     def measure_anew(self, batch: Any, recomputed: int) -> None:
         """Measure a microbatch, even if a similar one has been measured."""
         footprint, blocks = self.footprint(recomputed), self.blocks[:recomputed]
-        self.meter.measure(footprint, batch, blocks, direct=self.direct, threads=self.threads, fast=self.fast)
+        self.meter.measure(footprint, MeasuredStep(batch, blocks, self.direct, self.fast), self.threads)
 
     def _largest_measurable(self, samples: list[int], recomputed: int, search: Search, limit: float) -> int:
         """Return how many of the first samples a measurement has room for."""

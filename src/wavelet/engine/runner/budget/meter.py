@@ -60,8 +60,11 @@ _IN_MODULE = "module"
 """The label of the memory readings (heap marks) that are taken where a module would run its microbatches."""
 
 
-class _Step(NamedTuple):
-    """The settings of a measured forward and backward, which match those of the real run."""
+class MeasuredStep(NamedTuple):
+    """The settings of a measured forward and backward, which match those of the real run.
+
+    ``direct`` says whether weight gradients go directly into ``.grad``.
+    """
 
     batch: Any
     recomputed: Sequence[nn.Module]
@@ -122,22 +125,8 @@ class Meter(CheckClock):
                     raise
         return dropped.bytes
 
-    def measure(
-        self,
-        footprint: Footprint,
-        batch: Any,
-        recomputed: Sequence[nn.Module],
-        *,
-        direct: bool,
-        threads: int,
-        fast: FastPath | None,
-    ) -> None:
-        """Measure a microbatch, and add the result to ``footprint``.
-
-        The keywords match the real run: ``direct`` says whether weight gradients go directly into ``.grad``,
-        ``threads`` is the number of intra-op threads, and ``fast`` is the fast path.
-        """
-        step = _Step(batch, recomputed, direct, fast)
+    def measure(self, footprint: Footprint, step: MeasuredStep, threads: int) -> None:
+        """Measure a microbatch with the real run's number of intra-op threads, and add the result to ``footprint``."""
         _padded_if_possible(step, partial(self._measure_blocks, footprint, threads=threads))
 
     def measure_whole(
@@ -157,9 +146,10 @@ class Meter(CheckClock):
             because ``inside`` has asked for a new plan, or has run a check whose memory is part of the measurement.
         """
         direct = fast is not None and not self._model.communicates
-        return _padded_if_possible(_Step(batch, recomputed, direct, fast), partial(self._measure_whole, inside=inside))
+        step = MeasuredStep(batch, recomputed, direct, fast)
+        return _padded_if_possible(step, partial(self._measure_whole, inside=inside))
 
-    def _measure_whole(self, step: _Step, inside: InsideModules | None) -> BlockBytes | None:
+    def _measure_whole(self, step: MeasuredStep, inside: InsideModules | None) -> BlockBytes | None:
         batch = move(step.batch, None, copy=True)
         fast = step.fast and replace(step.fast)  # a copy has a ledger of its own
         heap = record_heap(self._model.device)
@@ -186,7 +176,7 @@ class Meter(CheckClock):
         held = max((mark.held for mark in heap.marks if mark.name == _IN_MODULE), default=0)
         return single_block(peak + outside_heap, held + outside_heap)
 
-    def _measure_blocks(self, footprint: Footprint, step: _Step, threads: int) -> None:
+    def _measure_blocks(self, footprint: Footprint, step: MeasuredStep, threads: int) -> None:
         """Find the blocks if they are not known, and measure the bytes and, if need be, the seconds of each."""
         module = self._model.module
         shapes = shapes_in(step.batch)
@@ -207,7 +197,7 @@ class Meter(CheckClock):
         footprint.add(shapes, recorder.result(), calls)
         self._device.give_back()  # the profiler's records would stay resident
 
-    def _find_blocks(self, footprint: Footprint, step: _Step) -> tuple[str | None, ...]:
+    def _find_blocks(self, footprint: Footprint, step: MeasuredStep) -> tuple[str | None, ...]:
         calls = CallRecorder(self._model.module, self._model.device)
         self._run(footprint, step, calls, calls.recording())
         if self._blocks:
@@ -215,7 +205,7 @@ class Meter(CheckClock):
         return tuple(block.module for block in find_blocks(calls.tree()))
 
     def _run(
-        self, footprint: Footprint, step: _Step, watcher: Watcher, recording: Any, *, counts_calls: bool = False
+        self, footprint: Footprint, step: MeasuredStep, watcher: Watcher, recording: Any, *, counts_calls: bool = False
     ) -> dict[str, int]:
         """Run a step inside ``recording``. If it ``counts_calls``, return how often each module was called."""
         module = self._model.module
@@ -312,7 +302,7 @@ def _ending_at_refused_module() -> Iterator[None]:
             raise
 
 
-def _padded_if_possible(step: _Step, measure: Callable[[_Step], _Result]) -> _Result:
+def _padded_if_possible(step: MeasuredStep, measure: Callable[[MeasuredStep], _Result]) -> _Result:
     """Measure a step with some padding in its batch, or without if the model rejects that.
 
     Without padding, attention skips its mask and takes less memory, so the result would not bound padded batches.

@@ -23,8 +23,7 @@ from typing import Any
 from torch.optim import Optimizer
 
 from wavelet.decisions.refusal import Code, Feature, Refusal, Refused, Scope
-from wavelet.devices import Device
-from wavelet.engine.common.options import Options
+from wavelet.engine.runner.attempts.attempt import Workspace
 from wavelet.engine.runner.budget.cutting import cut_to_fit, fitting_for, rows_or_one
 from wavelet.engine.runner.budget.describing import too_small
 from wavelet.engine.runner.budget.fitting import Fitting
@@ -43,7 +42,6 @@ from wavelet.engine.runner.choosing.fast_paths import FastChoice
 from wavelet.engine.runner.context import BatchContext
 from wavelet.engine.runner.features.rewritten import fast_path_among
 from wavelet.engine.runner.inside.modules import InsideModules
-from wavelet.engine.runner.model import Model
 from wavelet.exchange import Exchange
 from wavelet.optimizations.ledger import IMAGE_KERNELS
 from wavelet.optimizations.microbatches.check_runs import CheckLimit
@@ -80,15 +78,9 @@ class BudgetPlanner:
     """
 
     def __init__(
-        self,
-        model: Model,
-        optimizer: Optimizer,
-        device: Device,
-        exchange: Exchange,
-        options: Options,
-        chooser: Chooser,
-        waves: int,
+        self, workspace: Workspace, optimizer: Optimizer, exchange: Exchange, chooser: Chooser, waves: int
     ) -> None:
+        model, device, options, *_ = workspace
         assert options.memory_limit is not None
         self._model = model
         self._options = options
@@ -96,7 +88,7 @@ class BudgetPlanner:
         self._waves = waves
         budget = options.memory_limit.budget
         self._given_plan = options.memory_limit.plan
-        self._count_resting = partial(Resting.of, model, optimizer, device, exchange, waves=waves)
+        self._count_resting = partial(Resting.of, optimizer=optimizer, device=device, exchange=exchange, waves=waves)
         self._footprints: dict[str, Footprint] = {}
         self._kinds_set_up: set[str] = set()
         self.room = Room(model, budget, self._given_plan)
@@ -127,7 +119,7 @@ class BudgetPlanner:
             Refused: The batch must be planned again without a feature.
             BudgetError: No plan fits. The message gives the smallest budget that would suffice.
         """
-        resting = self._count_resting(accumulates=context.accumulates, fused=context.fuses_update)
+        resting = self._count_resting(context)
         self.record.measure_baseline(resting)
         memory = self.room.for_batch(context, resting)
         is_free = given is None and self._given_plan is None and self.room.min_count == 1

@@ -4,21 +4,25 @@ from __future__ import annotations
 
 import mmap
 from dataclasses import replace
+from functools import reduce
 
 import torch
 
+from wavelet.batch.shapes import shapes_in
+from wavelet.devices import num_samples
 from wavelet.devices.available_memory import resident_bytes
 from wavelet.devices.batches import parts_of
-from wavelet.engine.runner.budget.describing import profile_of
 from wavelet.engine.runner.budget.fitting import Fitting
 from wavelet.engine.runner.budget.resting import Resting
 from wavelet.engine.runner.budget.room import BatchMemory, Room
 from wavelet.engine.runner.model import Model
 from wavelet.optimizations.microbatches.split import Split
 from wavelet.waves.memory.costs import one_wave_bytes, predict
+from wavelet.waves.memory.footprint import elements
 from wavelet.waves.memory.interlock import Interlock
 from wavelet.waves.memory.plan import Plan
-from wavelet.waves.memory.profile import Profile, model_print
+from wavelet.waves.memory.profile import Profile, Timing, model_print
+from wavelet.waves.memory.recorders import BlockBytes
 
 _ALLOWANCE = 128 * 2**20
 """The bytes reserved for kernels that are yet to be loaded, and for the buffers of BLAS and of the profiler."""
@@ -71,19 +75,36 @@ class PlanRecord:
             self.plan = replace(self.plan, baseline_bytes=self.plan.baseline_bytes + growth)
 
     def profile_of(self, split: Split, fitting: Fitting, recomputed: int, memory: BatchMemory) -> Profile:
-        """Return the profile of the largest of these microbatches.
+        """Return a profile with the maximum memory of the batch's microbatches at each block, and their mean time.
 
         ``fitting`` holds the measurements of the microbatches, and ``recomputed`` is the number of recomputed blocks.
         """
-        return profile_of(
-            split,
-            fitting,
-            recomputed,
-            memory.resting,
-            memory.batch,
+        resting, given = memory.resting, self._given_plan
+        footprint = fitting.footprint(recomputed)
+        shapes = [shapes_in(microbatch.batch) for microbatch in split.microbatches]
+        block_bytes = reduce(BlockBytes.most, fitting.bounds(split, recomputed))
+        if not given:  # the temporaries of the optimizer step take the place of the activations
+            block_bytes = replace(block_bytes, turn=max(block_bytes.turn, resting.update))
+        total_samples = sum(len(microbatch.rows) or num_samples(microbatch.batch) for microbatch in split.microbatches)
+        mean_samples = round(total_samples / len(shapes))
+        share_of_batch = mean_samples / total_samples if total_samples else 1
+        seconds = footprint.seconds(sum(map(elements, shapes)) * share_of_batch)
+        return Profile(
+            model="",
             device=self._model.device.type,
-            waves=self._waves,
-            given=self._given_plan,
+            blocks=footprint.blocks,
+            paths=tuple(filter(None, footprint.paths)),
+            bytes=block_bytes,
+            timings={self._waves: Timing(fitting.threads, seconds)},
+            samples=mean_samples,
+            shapes=tuple(dict.fromkeys(shapes)),
+            batch_bytes=given.profile.batch_bytes if given else memory.batch,
+            parameter_bytes=resting.parameters,
+            gradient_bytes=resting.gradients,
+            buffer_bytes=resting.buffers,
+            optimizer_bytes=resting.optimizer,
+            library_bytes=resting.library,
+            exchange_bytes=resting.exchange,
         )
 
     def note(

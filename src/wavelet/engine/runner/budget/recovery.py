@@ -92,7 +92,7 @@ class BudgetRecovery(Recovery):
         if error.refusal.code is Code.NEW_PATH:
             self._has_new_path = True
             return True
-        have_ranks_voted = self._model.is_sharded and error.refusal.feature is Feature.PLAN
+        have_ranks_voted = self._workspace.model.is_sharded and error.refusal.feature is Feature.PLAN
         if attempt.gradient.is_spoiled or (self._planner.meter.communicates and not have_ranks_voted):
             raise RuntimeError(
                 f"this rank must repeat its batch ({error}), but cannot, because the loss or the model communicates "
@@ -105,7 +105,7 @@ class BudgetRecovery(Recovery):
 
         Under DDP and FSDP it cannot, since one rank cannot start over alone.
         """
-        if self._model.communicates or not is_allocation_failure(error):
+        if self._workspace.model.communicates or not is_allocation_failure(error):
             return False
         self._num_failed_allocations += 1
         if self._num_failed_allocations > _MAX_FAILED_ALLOCATIONS:

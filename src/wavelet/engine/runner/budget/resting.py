@@ -10,6 +10,7 @@ from torch.optim import Optimizer
 from wavelet.devices import Device, bytes_of, tensors_in
 from wavelet.engine.optimizers import members
 from wavelet.engine.optimizers.optimizer_step import is_fused
+from wavelet.engine.runner.context import BatchContext
 from wavelet.engine.runner.model import Model
 from wavelet.exchange import Exchange
 
@@ -37,32 +38,18 @@ class Resting(NamedTuple):
     update: int
 
     @classmethod
-    def of(
-        cls,
-        model: Model,
-        optimizer: Optimizer,
-        device: Device,
-        exchange: Exchange,
-        *,
-        waves: int,
-        accumulates: bool,
-        fused: bool,
-    ) -> Resting:
-        """Count the resting memory.
-
-        Args:
-            accumulates: Whether gradients count twice, as the earlier ones are set aside.
-            fused: Whether the engine makes the optimizer step, with a fused kernel where it can.
-        """
+    def of(cls, context: BatchContext, optimizer: Optimizer, device: Device, exchange: Exchange, waves: int) -> Resting:
+        """Count the resting memory. Accumulated gradients count twice, as the earlier ones are set aside."""
+        model = context.model
         parameters = sum(map(bytes_of, model.parameters))
-        gradients = _gradient_bytes(model, accumulates=accumulates)
+        gradients = _gradient_bytes(model, accumulates=context.accumulates)
         buffers = sum(bytes_of(buffer) for buffer in model.buffers.values() if buffer is not None)
         state = 0
         update = 0
         for member in members(optimizer):
             for group in member.param_groups:
                 state += _state_bytes(member, group)
-                is_group_fused = group.get("fused") or (fused and is_fused(member, group))
+                is_group_fused = group.get("fused") or (context.fuses_update and is_fused(member, group))
                 if not is_group_fused:  # a fused step has no temporaries
                     update = max(update, _update_bytes(member, group, model.device))
         exchanged = exchange.resting_bytes()
@@ -70,7 +57,7 @@ class Resting(NamedTuple):
             exchanged += gradients
         library = device.library_bytes()
 
-        gradient_copies = 2 if accumulates else 1
+        gradient_copies = 2 if context.accumulates else 1
         num_threads = waves + 1 if waves > 1 else waves  # several waves have threads of their own, beside the caller's
         total = (
             parameters

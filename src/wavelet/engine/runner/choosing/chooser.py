@@ -105,7 +105,7 @@ class Chooser:
         self.fast_paths: FastPaths = FastPaths(
             model, device, options, skip_verdicts, self.verdicts, is_bounded=is_bounded, path_type=self.path_type
         )
-        self.splits = SplitChooser(model, device, options, self.verdicts, self.fast_paths, is_bounded=is_bounded)
+        self.splits = SplitChooser(model, device, options, self.verdicts, self.fast_paths)
         self.splitter = self.splits.splitter
         self.scheduler = Scheduler(model, options, waves, is_cpu=isinstance(device, Cpu), is_bounded=is_bounded)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Annotated, Any
 
 import torch
 
@@ -12,6 +12,7 @@ from wavelet._utils._torch.modules import BatchNorm
 from wavelet.batch.rows import Rows
 from wavelet.batch.samples import shared_out
 from wavelet.decisions.refusal import Code, Refusal
+from wavelet.decisions.stored import LIST, Key, StoredRecord
 from wavelet.engine.runner.choosing.choice import BatchChoice
 from wavelet.engine.runner.context import BatchContext
 from wavelet.engine.runner.features.microbatches import Microbatches
@@ -26,7 +27,7 @@ _AS_RELEASED = Refusal(
 
 
 @dataclass
-class ReleasedSplit:
+class ReleasedSplit(StoredRecord):
     """Divides the last batch of an update among the waves that have had no batch, without a check.
 
     Args:
@@ -37,10 +38,10 @@ class ReleasedSplit:
         attributes: The plain attributes that are reset before each microbatch, as pairs of module index and name.
     """
 
-    count: int
-    by_targets: bool
-    buffers: list[int]
-    attributes: list[Any]
+    count: Annotated[int, Key("count")]
+    by_targets: Annotated[bool, Key("by_targets")]
+    buffers: Annotated[list[int], Key("buffers", LIST)]
+    attributes: Annotated[list[Any], Key("attributes", LIST)]
 
     @classmethod
     def of(cls, state: dict[str, Any]) -> ReleasedSplit:
@@ -54,20 +55,6 @@ class ReleasedSplit:
             buffers=list(buffers_per_batch),
             attributes=sorted(attributes - set(map(tuple, attributes_per_sample))),
         )
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the fields as plain Python values."""
-        return {
-            "count": self.count,
-            "by_targets": self.by_targets,
-            "buffers": list(self.buffers),
-            "attributes": list(self.attributes),
-        }
-
-    @classmethod
-    def from_state(cls, state: dict[str, Any]) -> ReleasedSplit:
-        """Restore what `state_dict` returned."""
-        return cls(state["count"], state["by_targets"], state["buffers"], state["attributes"])
 
     def choose(self, context: BatchContext) -> BatchChoice:
         """Return the microbatches for the last batch of an update, and the plain loop for any other batch."""

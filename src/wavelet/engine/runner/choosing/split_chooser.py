@@ -44,28 +44,20 @@ class SplitChooser:
     Args:
         verdicts: The verdicts on splitting, for each kind of batch.
         fast_paths: Tells the cost model what skipping would save.
-        is_bounded: Whether the microbatches must fit into a budget that has no room to spare.
 
     Attributes:
         splitter: Runs the gradient check, and splits batches.
     """
 
     def __init__(
-        self,
-        model: Model,
-        device: Device,
-        options: Options,
-        verdicts: ByKind[Verdict],
-        fast_paths: FastPaths,
-        *,
-        is_bounded: bool,
+        self, model: Model, device: Device, options: Options, verdicts: ByKind[Verdict], fast_paths: FastPaths
     ) -> None:
         self._model = model
         self._options = options
         self._verdicts = verdicts
         self._fast_paths = fast_paths
         self._is_cpu = isinstance(device, Cpu)
-        self._is_bounded = is_bounded
+        self._is_bounded = fast_paths.parts.is_bounded
         self.splitter = Splitter(model.module, options.loss, device, model.others, precision_of_checks(options))
 
     def request(self, context: BatchContext, limit: CheckLimit | None) -> SplitRequest:

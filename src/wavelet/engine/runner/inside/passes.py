@@ -46,7 +46,7 @@ from wavelet.safety.checks.history import operators_of
 from wavelet.safety.checks.probe import reaches_back
 from wavelet.safety.checks.projection import projected
 from wavelet.safety.state.snapshot import Snapshot
-from wavelet.waves.executor import Executor, Forwarded
+from wavelet.waves.executor import Executor, Forwarded, Work
 from wavelet.waves.progress_events import Watcher
 from wavelet.waves.schedules import Schedule
 from wavelet.waves.turns import Turns
@@ -210,7 +210,7 @@ class Passes:
             raise Refused(Code.READS_PADDING, READS_PADDING, Feature.TRIM)
 
 
-class _Recomputation:
+class _Recomputation(Work):
     """The work that the executor runs in the backward of one call.
 
     Attributes:
@@ -220,7 +220,6 @@ class _Recomputation:
 
     direct = True
     is_bounded = True
-    on_complete: Callable[[Tensor], None] | None = None
 
     def __init__(self, forwards: Forwards, first_runs: Sequence[_FirstRun], gradients: Mapping[int, Tensor]) -> None:
         call = forwards.call
@@ -248,12 +247,6 @@ class _Recomputation:
         inputs = [(whole, call.index(microbatch, name), run.given[name]) for name, whole in self.row_gradients.items()]
         graph = Graph(loss)
         return Forwarded(loss, graph, _GradientCollector(inputs), graph.obstacle())
-
-    def last_loss(self, loss: Tensor) -> Tensor:
-        return loss
-
-    def last_backward(self) -> AbstractContextManager[Any]:
-        return nullcontext()
 
     def _repeats(self, first_run: _FirstRun, run: ModuleResult, outputs: Mapping[int, Tensor]) -> bool:
         """Whether a forward has the values of its first run, and reaches the same weights."""

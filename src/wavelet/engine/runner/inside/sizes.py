@@ -10,6 +10,7 @@ import torch
 
 from wavelet.batch import cost
 from wavelet.decisions.refusal import Code, Refused
+from wavelet.devices.gradients import give_gradients, take_gradients
 from wavelet.engine.runner.inside.calls import ModuleMicrobatch
 from wavelet.engine.runner.inside.independence import sample_bytes
 from wavelet.engine.runner.inside.passes import Forwards, weighted_sum
@@ -126,9 +127,7 @@ class Sizes:
         # The rehearsal restores the gradients of the module's parameters, but not of other weights that it uses.
         covered_ids = set(map(id, (*self.forwards.call.module.parameters(), *run.given.values())))
         other_weights = [leaf for leaf in graph.leaves.values() if id(leaf) not in covered_ids]
-        for weight in other_weights:
-            cleanup.callback(setattr, weight, "grad", weight.grad)
-            weight.grad = None
+        cleanup.callback(give_gradients, other_weights, take_gradients(other_weights))
         del run, outputs  # a real backward does not hold them either
         accumulation = Accumulation(Turns(self.timeout))
         cleanup.callback(accumulation.release)

@@ -42,8 +42,8 @@ class Correction:
         request: The gradient request for the next attempt, which adds the right gradient.
     """
 
-    def __init__(self, model: Model, failed: Attempt, refusal: Refusal) -> None:
-        self._parameters = model.parameters
+    def __init__(self, failed: Attempt, refusal: Refusal) -> None:
+        self._parameters = failed.workspace.model.parameters
         self._sent = take_gradients(self._parameters)
         factor = failed.gradient.shares.factor
         self.request = failed.request._replace(

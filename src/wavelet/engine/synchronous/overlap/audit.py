@@ -14,7 +14,7 @@ from torch import Tensor
 
 from wavelet.batch.cost import Cost
 from wavelet.decisions.refusal import Code, Feature, Refused, Scope
-from wavelet.devices import Device, move
+from wavelet.devices import move
 from wavelet.devices.streams import Streams
 from wavelet.engine.runner.attempts.attempt import Workspace
 from wavelet.engine.runner.attempts.shares import GradientRequest
@@ -29,12 +29,12 @@ from wavelet.safety.checks.sandbox import DroppedActivations
 from wavelet.waves.schedules import Schedule
 
 
-def measure_cost(workspace: Workspace, device: Device, context: BatchContext) -> Cost:
+def measure_cost(workspace: Workspace, context: BatchContext) -> Cost:
     """Count the work of a forward, which keeps no activations and leaves no trace."""
     model = workspace.model
     dropped = DroppedActivations(model.module)
     try:
-        with traceless(workspace, device, model.others.values()) as (sandbox, _), dropped:
+        with traceless(workspace, model.others.values()) as (sandbox, _), dropped:
             run_loss(model, workspace.options, move(context.batch, None, copy=True))
     except Refused as error:
         # A loss that calls autograd, as for a gradient penalty, has done most of its work by then.
@@ -44,12 +44,7 @@ def measure_cost(workspace: Workspace, device: Device, context: BatchContext) ->
 
 
 def audit_pair(
-    workspace: Workspace,
-    device: Device,
-    streams: Streams,
-    pair: Sequence[ChosenBatch],
-    schedule: Schedule,
-    tolerance: float,
+    workspace: Workspace, streams: Streams, pair: Sequence[ChosenBatch], schedule: Schedule, tolerance: float
 ) -> None:
     """Raise `Refused` unless two batches give the same results under ``schedule`` as they do in sequence.
 
@@ -59,11 +54,11 @@ def audit_pair(
         tolerance: The largest error that a result may have, relative to its size.
     """
     in_turn = (action._replace(wave=None, after=()) for action in schedule.actions if action.kind != "weights")
-    wanted = _outcomes(workspace, device, Streams(), pair, replace(schedule, waves=1, actions=tuple(in_turn)))
+    wanted = _outcomes(workspace, Streams(), pair, replace(schedule, waves=1, actions=tuple(in_turn)))
     if not all(outcome.is_finite for outcome in wanted):
         text = "they could not be audited, as the loss or its gradient is not finite"
         raise Refused(Code.NOT_AUDITED, text, Feature.OVERLAP, Scope.UNTIL_RETRY)
-    found = _outcomes(workspace, device, streams, pair, schedule)
+    found = _outcomes(workspace, streams, pair, schedule)
     for ours, plain in zip(found, wanted, strict=True):
         errors = differences(workspace.model.module, ours, plain, ())
         name = max(errors, key=errors.__getitem__)
@@ -73,7 +68,7 @@ def audit_pair(
 
 
 def _outcomes(
-    workspace: Workspace, device: Device, streams: Streams, pair: Sequence[ChosenBatch], schedule: Schedule
+    workspace: Workspace, streams: Streams, pair: Sequence[ChosenBatch], schedule: Schedule
 ) -> list[BatchOutcome]:
     """Return the gradient and the buffers after both batches, and then the loss of each."""
     model = workspace.model
@@ -87,7 +82,7 @@ def _outcomes(
     ]
     work = OverlappedBatches(workspace, streams, trials, direct=schedule.waves > 1)
     # The attempts watch the calls of modules themselves, and there can be only one watcher.
-    with traceless(workspace, device, model.others.values(), watches=False) as (sandbox, _), work:
+    with traceless(workspace, model.others.values(), watches=False) as (sandbox, _), work:
         sandbox.end_forward()
         sandbox.ignore_gradients_of(model.parameters)
         work.run(schedule)

@@ -7,13 +7,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from collections.abc import Sequence
+from contextlib import ExitStack
 from functools import partial
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor
 
 from wavelet._utils._torch.autograd import clear_cached_weights
 from wavelet.decisions.refusal import Code, Feature, Refusal, Refused
@@ -31,7 +30,7 @@ from wavelet.optimizations.microbatches.microbatch import Result
 from wavelet.optimizations.microbatches.retry import drop_frames
 from wavelet.safety.checks.probe import reaches_back
 from wavelet.waves import schedules
-from wavelet.waves.executor import Forwarded
+from wavelet.waves.executor import Forwarded, Work
 from wavelet.waves.overlap.hazards import Hazards, storages_of
 from wavelet.waves.overlap.valley import Gates, Valley
 from wavelet.waves.progress_events import Watcher
@@ -67,7 +66,7 @@ class BesideBackward(PlannedFeature):
         return result
 
 
-class OverlappedBatches:
+class OverlappedBatches(Work):
     """Overlapping batches as a `wavelet.waves.executor.Work`. Leaving its context undoes what was not committed.
 
     Args:
@@ -80,8 +79,6 @@ class OverlappedBatches:
         failure: The exception of the first forward that has failed, or None.
         gradients: The earlier gradients of the tensors that the batches train, which are set aside.
     """
-
-    on_complete: Callable[[Tensor], None] | None = None
 
     def __init__(
         self, workspace: Workspace, streams: Streams, batches: Sequence[ChosenBatch], *, direct: bool = True
@@ -142,14 +139,6 @@ class OverlappedBatches:
                 forwarded = Forwarded(None, None, Watcher())
             hazards.after_forward(self._alarms)
         return forwarded
-
-    def last_loss(self, loss: Tensor) -> Tensor:
-        """Return the loss unchanged, since no other rank waits for these batches."""
-        return loss
-
-    def last_backward(self) -> AbstractContextManager[Any]:
-        """Return an empty context, since no other rank waits for these batches."""
-        return nullcontext()
 
     def _forward(self, index: int, turns: Turns, hazards: Hazards) -> Forwarded:
         choice, request, peers = self._batches[index]

@@ -23,7 +23,7 @@ from wavelet.batch.cost import Cost
 from wavelet.decisions.faults import fault_report, is_own_fault, raises_faults
 from wavelet.decisions.refusal import Code, Feature, Refusal, Scope, blames_fast_path, refusal_for
 from wavelet.decisions.stored import REFUSAL, ByKind, Key, StoredRecord, arguments_of
-from wavelet.devices import Cpu, Device, make_streams
+from wavelet.devices import Cpu, make_streams
 from wavelet.engine.runner.attempts.shares import GradientRequest, Shares
 from wavelet.engine.runner.choosing.choice import MAX_KINDS, BatchChoice
 from wavelet.engine.runner.context import BatchContext
@@ -110,10 +110,9 @@ class WaitingBatch(NamedTuple):
 class Overlapper:
     """Overlaps each batch's forward with the previous batch's backward, where that is correct and faster."""
 
-    def __init__(self, runner: Runner, device: Device, waves: int) -> None:
+    def __init__(self, runner: Runner, waves: int) -> None:
         self._runner = runner
-        self._device = device
-        self._model, self._options, *_ = runner.workspace
+        self._model, device, self._options, *_ = runner.workspace
         self._is_cpu = isinstance(device, Cpu)
         self._waves = waves
         # Skip the cost model if the user has asked for overlap: by two streams on a GPU, or by microbatches=1.
@@ -158,7 +157,7 @@ class Overlapper:
             if self._needs_cost() and self._cost_of(first) is None:
                 self._runner.point_at(first)
                 with self._runner.auditor.timing(Phase.AUDITING):
-                    verdict.note_cost(measure_cost(self._runner.workspace, self._device, first))
+                    verdict.note_cost(measure_cost(self._runner.workspace, first))
             for context, request, peers in alike:
                 prepared = None if self._against_size(context) else self._prepare(context, request)
                 if prepared is None:
@@ -168,7 +167,7 @@ class Overlapper:
                 described.append(schedule)
             if len(chosen) > 1 and verdict.audits.is_due:
                 self._audit(verdict, chosen[:2], first)
-            return self._run_chosen(verdict, chosen, described, first) if chosen else []
+            return self._run_chosen(chosen, described, first) if chosen else []
         except HandlersOverdue as overdue:
             overdue.run_handlers()
             return []
@@ -261,16 +260,13 @@ class Overlapper:
             schedule = self._schedule(len(pair))
             tolerance = tolerance_on(first.model.device, has_16_bits=self._has_16_bits(first))
             with self._runner.auditor.timing(Phase.AUDITING):
-                audit_pair(self._runner.workspace, self._device, self._streams, pair, schedule, tolerance)
+                audit_pair(self._runner.workspace, self._streams, pair, schedule, tolerance)
         verdict.accept(first.number, setting if isinstance(setting, int) else None)
 
     def _run_chosen(
-        self,
-        verdict: OverlapVerdict,
-        chosen: Sequence[ChosenBatch],
-        described: Sequence[Schedule],
-        context: BatchContext,
+        self, chosen: Sequence[ChosenBatch], described: Sequence[Schedule], context: BatchContext
     ) -> list[tuple[Shares, Schedule]]:
+        verdict = self.verdicts[context.kind]
         schedule = self._schedule(len(chosen))
         with OverlappedBatches(self._runner.workspace, self._streams, chosen) as work:
             work.run(schedule)

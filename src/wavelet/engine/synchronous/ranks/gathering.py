@@ -8,10 +8,11 @@ activations take 800 MB or more, of which microbatches are expected to save thre
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
+from typing import Annotated
 
 from wavelet.batch.cost import elements_of
-from wavelet.decisions.refusal import Code, Refusal, refusal_from_state, refusal_to_state
+from wavelet.decisions.refusal import Code, Refusal
+from wavelet.decisions.stored import REFUSAL, Key, StoredRecord
 from wavelet.engine.runner.choosing.choice import BatchChoice
 from wavelet.engine.runner.model import Model
 
@@ -27,7 +28,7 @@ _BACK_OFF = 4
 
 
 @dataclass
-class Gathering:
+class Gathering(StoredRecord):
     """The state that decides whether the weights are gathered for the next batch.
 
     Args:
@@ -38,11 +39,11 @@ class Gathering:
         refusal: The reason why the weights were not gathered at the last try.
     """
 
-    per_element: float = 0.0
-    largest: int = 0
-    wait: int = 1
-    num_failures: int = 0
-    refusal: Refusal = _FIRST_BATCH
+    per_element: Annotated[float, Key("per_element")] = 0.0
+    largest: Annotated[int, Key("largest")] = 0
+    wait: Annotated[int, Key("wait")] = 1
+    num_failures: Annotated[int, Key("failures")] = 0
+    refusal: Annotated[Refusal, Key("reason", REFUSAL)] = _FIRST_BATCH
 
     def note_batch(self, elements: int) -> None:
         """Update the size of the largest batch."""
@@ -80,27 +81,6 @@ class Gathering:
     def note_success(self) -> None:
         """Reset the backoff, since a batch runs with gathered weights."""
         self.num_failures = 0
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the fields as plain values, for a checkpoint."""
-        return {
-            "per_element": self.per_element,
-            "largest": self.largest,
-            "wait": self.wait,
-            "failures": self.num_failures,
-            "reason": refusal_to_state(self.refusal),
-        }
-
-    @classmethod
-    def from_state(cls, state: dict[str, Any]) -> Gathering:
-        """Restore what `state_dict` returned."""
-        return cls(
-            per_element=state["per_element"],
-            largest=state["largest"],
-            wait=state["wait"],
-            num_failures=state["failures"],
-            refusal=refusal_from_state(state["reason"]),
-        )
 
     def _fits(self, model: Model, elements: float) -> bool:
         """Whether all weights and gradients, and the activations of ``elements``, fit the largest batch's memory."""

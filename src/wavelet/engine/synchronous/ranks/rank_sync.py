@@ -15,6 +15,7 @@ from wavelet._utils._torch.tensors import version_of
 from wavelet._utils.text.warnings import TrainingWarning, warn
 from wavelet.devices.fingerprint import fingerprints
 from wavelet.devices.gradients import Gradients, give_gradients, multiply_, take_gradients
+from wavelet.engine.common.options import Options
 from wavelet.engine.optimizers import Numbers, changed_entries, read_hyper_parameters
 from wavelet.engine.runner.model import Model
 from wavelet.engine.runner.ranks.correction import add_gradients
@@ -34,8 +35,6 @@ class RankSync(ExchangeRuntime):
     Every update belongs to the last wave, as it does in saved states.
 
     Args:
-        accumulate: The number of batches per update.
-        bounded: Whether there is a memory budget, under which nothing is sent before the backward has succeeded.
         corrects: Whether a rank may send a correction for a gradient that it has sent and then found wrong.
 
     Attributes:
@@ -47,25 +46,16 @@ class RankSync(ExchangeRuntime):
     pending: DeferredUpdate | None = None
 
     def __init__(
-        self,
-        exchange: Exchange,
-        model: Model,
-        optimizer: Optimizer,
-        *,
-        waves: int,
-        accumulate: int,
-        timeout: float,
-        bounded: bool,
-        corrects: bool,
+        self, exchange: Exchange, model: Model, optimizer: Optimizer, options: Options, waves: int, *, corrects: bool
     ) -> None:
         self._exchange = exchange
         self._model = model
         self._optimizer = optimizer
         self._wave = waves - 1
-        self._bounded = bounded
+        self._bounded = options.memory_limit is not None
         self._parameters = model.parameters
         self._indexes = {id(parameter): index for index, parameter in enumerate(model.parameters)}
-        self._turns = Turns(timeout)
+        self._turns = Turns(options.timeout)
         self._numbers = Numbers(read_hyper_parameters(optimizer))
         self._num_groups = len(optimizer.param_groups)
         self._listener: Callable[[int], None] | None = None
@@ -82,7 +72,7 @@ class RankSync(ExchangeRuntime):
         # `ExchangeRuntime` documents these.
         self.buffers = model.buffers.values()
         self.weights = [list(model.parameters) for _ in range(waves)]
-        self.num_parts = accumulate
+        self.num_parts = options.settings.accumulate
         self.offers_corrections = corrects
 
         self.remember_weights()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch import Tensor, nn
 
@@ -12,13 +12,9 @@ from wavelet._utils.text.warnings import TrainingWarning, warn
 from wavelet.batch.rows import Rows
 from wavelet.devices.shards import local, spread
 from wavelet.engine.runner.attempts.shares import GradientRequest
-from wavelet.engine.runner.choosing.chooser import Chooser
 from wavelet.engine.runner.context import BatchContext
+from wavelet.engine.synchronous.core import EngineCore
 from wavelet.exchange import Share
-
-if TYPE_CHECKING:
-    from wavelet.engine.synchronous.ranks.rank_sync import RankSync
-    from wavelet.engine.synchronous.ranks.sharded import Sharding
 
 
 @dataclass
@@ -109,39 +105,28 @@ class BatchWeight:
     """Weighs a batch by its samples, its tokens, or the ``"weight"`` that its loss returns.
 
     Args:
-        chooser: The chooser, which knows the counts, such as of tokens, that the batch's loss may divide by.
-        ranks, sharding: The connections to the other ranks under an exchange and under FSDP. Each may be None.
         accumulated: The earlier batches of the update.
-        may_count_tokens: Whether the ranks may be weighted by the counts that their losses divide by, and not by
-            samples.
 
     Attributes:
         value: The batch's weight, which is final after the last forward, or None if all batches count equally.
     """
 
-    def __init__(
-        self,
-        context: BatchContext,
-        chooser: Chooser,
-        ranks: RankSync | None,
-        sharding: Sharding | None,
-        accumulated: Accumulated,
-        scale: float,
-        *,
-        may_count_tokens: bool,
-    ) -> None:
+    def __init__(self, core: EngineCore, context: BatchContext, accumulated: Accumulated) -> None:
         self._context = context
-        self._chooser = chooser
-        self._ranks = ranks
-        self._sharding = sharding
+        self._chooser = core.runner.chooser
+        self._ranks = core.ranks
+        self._sharding = core.sharding
         self._accumulated = accumulated
-        self._scale = scale
+        self._scale = core.updater.loss_scale()
         self._is_under_ddp = bool(context.model.wrappers)  # DDP takes the unweighted mean over the ranks
 
         self._samples: int | None = None
-        has_other_batches = context.accumulates or ranks is not None or sharding is not None
+        has_other_batches = context.accumulates or core.ranks is not None or core.sharding is not None
         if has_other_batches and not self._is_under_ddp and isinstance(context.rows, Rows):
             self._samples = context.rows.size
+        has_plain_bits = core.waves == context.tuning.microbatches == 1
+        may_count_tokens = not has_plain_bits and core.runner.released is None
+        # Whether the ranks are weighted by the counts that their losses divide by, such as tokens, and not by samples.
         self._counts_tokens = may_count_tokens and not context.accumulates and self._samples is not None
         self.value: float | None = self._samples
 

@@ -16,7 +16,6 @@ from wavelet.engine.common.step import Step
 from wavelet.engine.common.validation import check_all_optimized, needs_closure
 from wavelet.engine.optimizers import members
 from wavelet.engine.runner.attempts.shares import GradientRequest, Shares
-from wavelet.engine.runner.context import BatchContext
 from wavelet.engine.synchronous.core import EngineCore
 from wavelet.engine.synchronous.overlap.many import ManyBatches
 from wavelet.engine.synchronous.update.accumulated import Accumulated, BatchWeight
@@ -34,13 +33,12 @@ class StepCalls:
         scheduling: Steps the learning-rate scheduler, if there is one.
     """
 
-    def __init__(self, core: EngineCore, many: ManyBatches, scheduling: Scheduling, waves: int) -> None:
+    def __init__(self, core: EngineCore, many: ManyBatches, scheduling: Scheduling) -> None:
         self._core = core
         self._model = core.model
         self._ranks = core.ranks
         self._many = many
         self._scheduling = scheduling
-        self._waves = waves
         self._batches_per_update = core.options.settings.accumulate
         self._needs_closure = any(map(needs_closure, members(core.optimizer)))
         self.accumulated = Accumulated()
@@ -96,7 +94,7 @@ class StepCalls:
         self._look_for_mistakes_in_loop()
         contexts = self._many.contexts(batches, indexes)
         planned = copy.copy(self.accumulated)  # a copy, since a batch is weighed before the earlier ones have succeeded
-        weights = [self._weight_of(context, planned) for context in contexts]
+        weights = [BatchWeight(self._core, context, planned) for context in contexts]
         self._core.begin_exchange()
         self.accumulated.give(self._model.parameters)
         try:
@@ -122,18 +120,6 @@ class StepCalls:
                 TrainingWarning,
             )
 
-    def _weight_of(self, context: BatchContext, accumulated: Accumulated) -> BatchWeight:
-        has_plain_bits = self._waves == self._core.options.tuning.microbatches == 1
-        return BatchWeight(
-            context,
-            self._core.runner.chooser,
-            self._ranks,
-            self._core.sharding,
-            accumulated,
-            self._core.updater.loss_scale(),
-            may_count_tokens=not has_plain_bits and self._core.runner.released is None,
-        )
-
     def _accumulate(self, batch: Any, num_overlapping: int) -> Step:
         """Add a batch to the update's sum, and make the update if the batch is its last."""
         accumulated = self.accumulated
@@ -142,7 +128,7 @@ class StepCalls:
         context = self._core.context(
             batch, is_last=updates, accumulates=accumulates, sends=updates, overlap=num_overlapping
         )
-        weight = self._weight_of(context, accumulated)
+        weight = BatchWeight(self._core, context, accumulated)
         has_begun = False
 
         def begin() -> None:
