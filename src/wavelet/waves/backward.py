@@ -27,9 +27,6 @@ _MAX_QUEUED_FOR_FORWARD = 2
 class Accumulation:
     """Orders the backwards of one batch: each adds to a parameter only after all earlier ones have.
 
-    Args:
-        turns: Lets the backwards' threads wait for each other, and holds the first error of any thread.
-
     Attributes:
         postponed: For each backward, the rows of tied embeddings, which are added when all backwards are done. They
             come last in a backward and the output layer comes first, so ordering them would serialize the backwards.
@@ -106,8 +103,6 @@ class Backward:
 
     Args:
         loss: The loss, already multiplied by its weight.
-        graph: The autograd graph of the loss.
-        accumulation: Orders this backward among the other backwards of the batch.
         ordered: Whether other backwards may run at the same time.
         direct: Whether to compute weight gradients outside autograd.
         microbatches: The number of microbatches that the loss sums. With several, no other thread may `help`.

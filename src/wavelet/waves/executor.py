@@ -88,7 +88,6 @@ class Executor:
         """Add the gradients of all microbatches to ``.grad``. Raises the first error of any wave, unchanged.
 
         Args:
-            schedule: The order of the forwards and backwards, and the wave and number of threads of each.
             work: Runs the forward of each microbatch and returns its loss. The executor runs the backwards.
 
         Returns:

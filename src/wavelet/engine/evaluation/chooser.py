@@ -44,10 +44,7 @@ class EvaluationChooser(Chooser):
     path_type = EvaluatedPath
 
     def choose(self, context: BatchContext, retry: Retry, limit: CheckLimit | None = None) -> BatchChoice:
-        """Choose for the batch in ``context``, without the features that its earlier attempts have put in ``retry``.
-
-        ``limit`` is ignored. In the base class it bounds the memory of the gradient check.
-        """
+        """Choose the next attempt at a batch. ``limit`` is ignored, since no gradient check runs."""
         for parameter in self._model.parameters:
             if isinstance(parameter, Withheld):  # an asynchronous engine trains it, and skipping needs a plain tensor
                 delegate(parameter.drain_engine)

@@ -66,7 +66,6 @@ class EvaluationRuntime:
     """Evaluates the batches of one model, and keeps its verdicts and audits from one pass over the data to the next.
 
     Args:
-        module: The model that is evaluated.
         tuning: The switches of the fast path, from `Tuning.for_evaluation`.
 
     Attributes:

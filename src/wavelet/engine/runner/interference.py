@@ -54,6 +54,7 @@ class Interference:
 
         Args:
             replays_dropout: Whether the batch recomputes a part of its forward, for which it rewinds torch's generator.
+                Any draw from that generator by another thread then counts as interference.
         """
         generators = used_by_both()
         if replays_dropout:

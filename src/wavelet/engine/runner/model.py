@@ -140,11 +140,7 @@ class Model:
         self.need_for_one_call = need
 
     def note_interference(self, *, replays_dropout: bool = False) -> bool:
-        """Set `need_for_one_call` if another thread or process has interfered. Return whether it was newly set.
-
-        ``replays_dropout`` says that the batch recomputes a part of its forward, for which it rewinds torch's
-        generator. Any draw from that generator by another thread then counts as interference.
-        """
+        """Set `need_for_one_call` if another thread or process has interfered. Return whether it was newly set."""
         if self.need_for_one_call is not None:
             return False
         self.need_for_one_call = self.interference.cause(replays_dropout=replays_dropout)

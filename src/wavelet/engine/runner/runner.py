@@ -63,7 +63,6 @@ class Runner:
         auditor: Compares batches with the plain loop.
         checkers: All components that call the loss without training.
         released: The way of splitting that a state of an earlier release prescribes, or None.
-        workspace: The components that all attempts use.
         batch_number: The number of the batch for which the loss is being called.
         is_skipping: Whether the last attempt skips tokens.
     """
@@ -124,13 +123,7 @@ class Runner:
         return self.auditor.began_with_whole_batch and (self.auditor.checking or self.is_comparing_real_run)
 
     def run(self, context: BatchContext, request: GradientRequest, peers: Peers) -> Shares:
-        """Run a batch, and return its loss and outputs.
-
-        Args:
-            context: The batch, with its number, its kind and its padding.
-            request: Gives the factor by which the gradient is multiplied.
-            peers: The hooks through which the attempts communicate with other ranks, if there are any.
-        """
+        """Run a batch, and return its loss and outputs."""
         return self._run(context, request, peers, declines_plain=False).gradient.shares
 
     def run_unless_plain(self, context: BatchContext, request: GradientRequest, peers: Peers) -> Shares | None:

@@ -48,8 +48,6 @@ class EngineCore:
         hooks: The stack that removes the engine's hooks from the optimizer when the engine ends.
         has_stepped: Whether the user's loop has called ``step``.
         uses_backward: Whether the user's loop has called ``backward``.
-        runner: Adds one batch's gradient to ``.grad``, with the optimizations that pass their checks.
-        updater: Turns the accumulated gradient into new weights.
     """
 
     def __init__(self, model: nn.Module, optimizer: Optimizer, options: Options, waves: int) -> None:

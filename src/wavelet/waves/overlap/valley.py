@@ -114,10 +114,6 @@ class Valley(Watcher):
         self._streams.follow(mark)
 
     def accept_help(self, help_until: Callable[[Callable[[], bool]], None]) -> None:
-        """Keep ``help_until``, with which a forward that waits for memory computes this backward's weight gradients.
-
-        ``help_until(condition)`` stops once ``condition()`` is true or the backward has ended.
-        """
         self._help = help_until
 
     def backward_done(self) -> None:

@@ -32,8 +32,6 @@ class Workspace(NamedTuple):
     """The parts of an engine that all of its attempts use.
 
     Args:
-        executor: Runs the forwards and backwards of a schedule, and owns the waves' threads.
-        rollback: Captures the random state, the buffers and the model's counters.
         work_type: The class that gives the executor the forwards and backwards of an attempt.
     """
 

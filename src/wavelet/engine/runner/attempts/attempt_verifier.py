@@ -29,8 +29,6 @@ class AttemptVerifier:
     """Verifies an attempt that may have to be repeated.
 
     Args:
-        choice: The attempt's microbatches and features. Its ``program`` lists the calls that audits have seen, and its
-            ``ledger`` records what the fast path does.
         saved: The attempt's saved state, to which the modules and the user's objects are added.
         reach: The search for those objects that the choice has made, or None.
 

@@ -45,7 +45,6 @@ class ForwardVerification:
     """Watches one attempt at a batch. Its methods raise `Refused` if the attempt must be abandoned.
 
     Args:
-        tree: The cached module tree of the engine's model.
         saved: The modules and the objects as they were before the attempt. It gets the log of the writes.
         verdict: The result of the check that allows the split; None for a whole batch or a split that the user forced.
         is_compiled: Whether any module that the loss is known to call is compiled.

@@ -52,9 +52,6 @@ class BatchGradient(Work):
     """The forwards of an attempt, and the steps around its backwards.
 
     Args:
-        choice: The microbatches, the schedule and the features of the attempt.
-        request: The factor by which the caller wants the gradient multiplied.
-        peers: The attempt's communication with other ranks.
         verifier: Verifies each forward; None if the ``precautions`` need none.
 
     Attributes:

@@ -38,7 +38,6 @@ class Recovery:
     """Carries one batch from each attempt to the next. The runner calls `prepare_retry` after each error.
 
     Args:
-        request: Gives the factor by which each attempt multiplies the gradient.
         standing: The refusals of earlier audits, whose features are off from the first attempt on.
 
     Attributes:

@@ -55,8 +55,6 @@ class Shares:
     """The results of an attempt's forwards. The attributes are final after the last one.
 
     Args:
-        split: The attempt's microbatches, with their expected shares of the batch.
-        request: The factor by which the caller wants the gradient multiplied.
         is_averaged_at_once: Whether the ranks average each microbatch's gradient, which rules out a later correction.
 
     Attributes:

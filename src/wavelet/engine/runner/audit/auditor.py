@@ -120,10 +120,6 @@ class BatchAudit:
     The runner passes each ``choice`` of microbatches and features to `candidate`. If that returns an attempt, the
     choice must pass `commit_real_run` or `compare`. The runner calls `end` once the batch has run.
 
-    Args:
-        context: The batch, with its number, its kind and the engine's ``audit`` option.
-        request: Gives the factor by which the real attempt multiplies the gradient.
-
     Attributes:
         standing: The refusals of earlier audits, whose features are off from the first attempt on.
     """

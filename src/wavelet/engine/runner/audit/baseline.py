@@ -80,7 +80,6 @@ class Baseline:
         request: The factor by which the loss is multiplied before the backward.
         batch: The audited samples.
         sides_of: A function that finds the padded fields of a batch.
-        traces: Whether to trace the forward, to find the modules outside the model that the loss uses.
         reads_terms: Whether the terms of the loss are compared too.
 
     Attributes:
@@ -105,10 +104,7 @@ class Baseline:
         self.reference = self._run(traces=traces, reads_terms=reads_terms)
 
     def difference(self, candidate: Attempt, found: BatchOutcome) -> Difference:
-        """Return how the outcome of an attempt differs from the plain loop's. Raises `Inconclusive`.
-
-        ``candidate`` is the audited attempt, and ``found`` is the outcome of running that attempt.
-        """
+        """Return how the outcome of an attempt differs from the plain loop's. Raises `Inconclusive`."""
         errors = self._errors_of(found)
         features = candidate.choice.features
         faults = {name: error for feature in features for name, error in feature.wrong_results().items()}

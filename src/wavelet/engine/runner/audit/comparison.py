@@ -68,7 +68,6 @@ class BatchComparison:
     """Compares each choice for one batch with the plain loop, which runs only once if it can take the whole batch.
 
     Args:
-        context: The audited batch.
         record: The audit record of this kind of batch, which keeps what the next audit need not find out again.
         request: The real attempt's request. Both runs get its loss scale, without which 16-bit gradients may vanish.
         max_samples: The number of samples that the audit has time for, or None for all.

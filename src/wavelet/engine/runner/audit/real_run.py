@@ -20,12 +20,7 @@ from wavelet.model.program import NewProgram
 
 
 def can_be_compared(choice: BatchChoice, context: BatchContext, reference: Reference) -> bool:
-    """Whether the real attempt would compute what the ``reference`` has, and could be undone until it is compared.
-
-    Args:
-        choice: The microbatches and the features of the real attempt.
-        reference: The results of the audit's plain run. Its ``conduct`` describes that run's dropout and side effects.
-    """
+    """Whether the real attempt would compute what the ``reference`` has, and could be undone until it is compared."""
     model, conduct = context.model, reference.conduct
     if conduct.has_dropout or conduct.needs_sandbox:
         return False
@@ -51,10 +46,7 @@ def can_be_compared(choice: BatchChoice, context: BatchContext, reference: Refer
 
 
 def commit_if_equal(attempt: Attempt, baseline: Baseline) -> Difference | None:
-    """Run a real attempt, and return how it differs from the plain loop. Return None if it was undone.
-
-    ``baseline`` holds the plain loop's results for the same batch, and the tolerances.
-    """
+    """Run a real attempt, and return how it differs from the plain loop. Return None if it was undone."""
     try:
         return _run_and_compare(attempt, baseline)
     except NewProgram:

@@ -60,7 +60,6 @@ class Reference(NamedTuple):
         others: The modules outside the model that the loss has called.
         has_rounded: Whether anything was computed in 16 bits, which may be an output or a buffer.
         is_loss_rounded: Whether a 16-bit value has reached the loss, or a trained tensor has 16 bits.
-        conduct: The run's side effects and other behaviour.
         terms: The terms of the loss, if they were asked for.
         largest_activation: The size of the largest saved activation, in bytes.
     """

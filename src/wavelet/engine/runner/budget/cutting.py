@@ -61,9 +61,6 @@ def fitting_for(
 
     Args:
         split: The microbatches that were chosen for speed, or the whole batch.
-        meter: Measures the memory of a microbatch by running it.
-        footprint: Returns the measurements so far, given a number of recomputed blocks.
-        room: The bytes available for activations.
         waves: The number of waves, which share the intra-op threads if the batch is split.
         fast: The fast path with which the batch will run, or None.
     """
@@ -110,7 +107,6 @@ def cut_to_fit(
 
     Args:
         evidence: What the gradient check has found, such as the padding that is trimmed.
-        fitting: Bounds the memory of any group of the batch's samples, and measures where it must.
         groups: The sample indices of each microbatch, sorted as by `fitting_for`: the longest sample must come first.
     """
     rows = rows_or_one(context)

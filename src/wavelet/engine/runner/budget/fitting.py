@@ -42,7 +42,6 @@ class Fitting:
     """Finds which microbatches of one batch fit into memory, with as few and as small measurements as possible.
 
     Args:
-        meter: The meter that makes the measurements.
         footprint: A function that returns the measurements so far for a given number of recomputed blocks.
         blocks: The modules that may be recomputed, in order of preference.
         select: A function that builds a microbatch from sample indices.

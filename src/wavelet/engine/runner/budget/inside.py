@@ -101,7 +101,6 @@ class InsidePlanner:
 
         Args:
             request: The settings for splitting each call of a module.
-            retry: The features that earlier attempts at this batch have given up.
             fitting: Measures the batch's memory, and knows the room for activations and the blocks that may be
                 recomputed.
             samples: The indices of all samples, the longest first.

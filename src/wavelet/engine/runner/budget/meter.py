@@ -75,8 +75,6 @@ class MeasuredStep(NamedTuple):
 class Meter(CheckClock):
     """Measures the memory and time of microbatches. Gradients are not counted, since they are resting memory.
 
-    The base class `CheckClock` adds up the time that the measurements take.
-
     Args:
         blocks: The names of the modules that start the blocks, or None to find them automatically.
 

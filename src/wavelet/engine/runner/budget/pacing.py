@@ -63,9 +63,6 @@ class Pacing:
 
     Args:
         chooser: Chooses the schedule, if memory allows several waves.
-        gating: Pauses the forwards at their gates while the batch runs.
-        room: Knows how many bytes the budget leaves for activations.
-        record: Keeps ``engine.plan`` up to date.
     """
 
     def __init__(

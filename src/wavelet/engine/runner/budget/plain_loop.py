@@ -105,7 +105,6 @@ class AmpleBatches:
 
     Args:
         gating: Stops a forward that takes a path through the model that was not measured.
-        record: Keeps ``engine.plan`` up to date.
 
     Attributes:
         chooser: The chooser for these batches. It shares the verdicts on splitting with the chooser of tight batches.

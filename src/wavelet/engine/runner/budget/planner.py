@@ -67,14 +67,6 @@ class BudgetPlanner:
 
     Args:
         chooser: Chooses microbatches and a fast path for speed, which the planner then fits into the budget.
-
-    Attributes:
-        room: The memory that the budget leaves for activations.
-        record: The keeper of the plan of the batch that has taken the most memory so far.
-        meter: The meter that measures microbatches.
-        gating: The gates that make each forward wait for memory as planned.
-        inside: The planner of microbatches inside modules.
-        ample: The planner of the batches that have ample room.
     """
 
     def __init__(

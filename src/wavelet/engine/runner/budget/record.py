@@ -34,7 +34,6 @@ class PlanRecord:
     """Maintains the public `Plan` from the plans of the individual batches.
 
     Args:
-        room: Knows how many bytes the budget leaves for activations, and is told how many each batch may hold.
         accumulate: The number of batches per update.
         given_plan: The plan that the user has passed in place of a budget, or None.
 

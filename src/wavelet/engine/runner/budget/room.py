@@ -30,7 +30,6 @@ class BatchMemory(NamedTuple):
     """The bytes that one batch has to plan with.
 
     Args:
-        resting: The memory that is held besides activations.
         batch: The bytes of the batch's own tensors, including their copies in microbatches.
         allowed: The bytes for activations. It is infinite if the budget is a ratio, which depends on the microbatches.
         room: The bytes for activations to plan with. It equals ``allowed`` until an allocation has failed.

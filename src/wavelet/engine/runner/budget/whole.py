@@ -44,9 +44,7 @@ class WholeBatch:
     """Bounds the memory of one whole batch, for each choice of recomputed blocks and of modules run as microbatches.
 
     Args:
-        meter: The meter that makes the measurements.
         footprints, key: All measurements so far, and the prefix of this batch's keys among them.
-        history: The record of which modules run as microbatches.
         rows, fast: The batch, and its fast path.
         make_inside: A function that builds an `InsideModules`, given the bytes available for its microbatches.
         room: The bytes available for activations.

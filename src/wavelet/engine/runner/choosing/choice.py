@@ -139,10 +139,7 @@ class BatchChoice(NamedTuple):
         return self._replace(split=split, features=tuple(filter(None, features)))
 
     def for_rerun(self, rerun: Rerun) -> BatchChoice:
-        """Return this choice with fresh copies of its features, for another run of the batch.
-
-        ``rerun`` says how that run differs from the real run, for example in whether dropout stays on.
-        """
+        """Return this choice with fresh copies of its features, for another run of the batch."""
         return self._replace(features=tuple(feature.for_rerun(rerun) for feature in self.features))
 
     def forget_checks(self) -> None:

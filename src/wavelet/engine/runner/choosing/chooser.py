@@ -179,11 +179,7 @@ class Chooser:
     def fast_path(
         self, context: BatchContext, split: Split, verdict: Verdict | None, retry: Retry
     ) -> tuple[Split, FastChoice]:
-        """Choose the fast path. Also return ``split``, whose reason now says why skipping is off or a kernel failed.
-
-        The choice's ``path`` is None without a fast path. Its ``unskipped`` says why a batch that was meant to skip
-        tokens does not.
-        """
+        """Choose the fast path. Also return ``split``, whose reason now says why skipping is off or a kernel failed."""
         if verdict is None:
             fast = self._beside_backward_hooks(context, split, retry)
             fast = fast._replace(unskipped=retry.refusals.get(Feature.TOKENS))

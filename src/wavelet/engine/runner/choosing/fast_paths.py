@@ -125,10 +125,8 @@ class FastPaths:
     Args:
         split_verdicts: The gradient check's verdicts, which have the cost of a forward and say whether it casts
             weights.
-        is_bounded: Whether a forward must take no more memory than a budget has measured for it.
 
     Attributes:
-        parts: Says which parts of the fast path suit the model.
         skipper: Runs the check for skipping.
         verdicts: The verdicts on the fast path, for each kind of batch.
     """

@@ -73,7 +73,6 @@ class Listing:
     """Adds the list of optimizations to a runner's schedules.
 
     Args:
-        parts: Says which parts of the fast path suit the model, and which the options or the device rule out.
         first: The listing of another replica, whose warnings this listing does not repeat.
     """
 

@@ -19,8 +19,6 @@ from wavelet.waves.schedules import Schedule
 class Microbatches(AttemptFeature):
     """Each microbatch of a split has a forward of its own, which is verified unless the user has forced the split.
 
-    `AttemptFeature` documents the methods.
-
     Args:
         split: The batch's microbatches. Its ``verdict`` is the record of the gradient check that has allowed them, or
             None if the user has forced them or a resumed run splits as an earlier release did.
@@ -43,10 +41,7 @@ class Microbatches(AttemptFeature):
         return [Feature.TRIM, Feature.SPLIT] if self._split.is_trimmed else [Feature.SPLIT]
 
     def after_forward(self, forward: FinishedForward, result: Result, changes: ForwardVerification) -> Result:
-        """Verify a microbatch's forward, unless the split is forced, and return ``result`` with any findings added.
-
-        ``result`` is what the loss function has returned, and ``changes`` records what the forward has written to.
-        """
+        """Verify a microbatch's forward, unless the split is forced, and return ``result`` with any findings added."""
         if self._split.is_forced:
             return result
         added = forward.operators_added_beside(self)
@@ -59,11 +54,6 @@ class Microbatches(AttemptFeature):
         return self._split.verdict is not None and self._split.verdict.awaits_whole_batch
 
     def complete_check(self, terms: Terms, results: Sequence[Result]) -> bool:
-        """Finish a gradient check that has waited for a whole batch, and return whether it passes.
-
-        ``terms`` are the terms of the plain loop's loss. ``results`` come from the forwards of an attempt whose
-        gradient has matched the plain loop's.
-        """
         verdict = self._split.verdict
         assert verdict is not None
         evidence = with_terms_of_whole_batch(verdict.evidence, terms, results)

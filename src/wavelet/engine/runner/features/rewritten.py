@@ -53,11 +53,7 @@ class RewrittenOperators(AttemptFeature):
         return self.path.added_operators
 
     def after_forward(self, forward: FinishedForward, result: Result, changes: ForwardVerification) -> Result:
-        """Verify a forward on the fast path, and prepare its graph for the backward.
-
-        ``result`` is what the loss function has returned, and is passed through. ``changes`` records what the forward
-        has written to.
-        """
+        """Verify a forward on the fast path, and prepare its graph for the backward."""
         self.path.prepare_kernels(lambda: forward.graph)
         if not self.skips:
             return result
@@ -73,7 +69,6 @@ class RewrittenOperators(AttemptFeature):
         return self.ledger.failure
 
     def for_rerun(self, rerun: Rerun) -> RewrittenOperators:
-        """Return this feature for another run of the batch. ``rerun`` says how that run differs from the real run."""
         path = replace(
             self.path,
             verdict=deepcopy(self.path.verdict) if rerun.is_made_up else self.path.verdict,
@@ -134,10 +129,7 @@ class RewrittenOperators(AttemptFeature):
         retry.give_up(self.path.failed(error))
 
     def conclude(self, schedule: Schedule, elements: int) -> Schedule:
-        """Tell the verdict that the gradient was accepted, and return ``schedule`` with the fast path's work added.
-
-        ``elements`` is the number of tensor elements in the batch, or 0 if some features were off to await an audit.
-        """
+        """Tell the verdict that the gradient was accepted, and return ``schedule`` with the fast path's work added."""
         if self.skips:
             self.path.verdict.note_success()
         else:

@@ -78,9 +78,7 @@ class ModuleResult(NamedTuple):
     """What a module has returned for a microbatch.
 
     Args:
-        piece: The microbatch.
         given, arguments: The input tensors by their names in the call, and the ``(args, kwargs)`` that the module got.
-        result: The module's return value.
     """
 
     piece: ModuleMicrobatch

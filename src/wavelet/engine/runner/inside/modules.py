@@ -154,7 +154,6 @@ class InsideModules(AttemptFeature):
         return self.failure
 
     def for_rerun(self, rerun: Rerun) -> InsideModules:
-        """Return this feature for another run of the batch. ``rerun`` says how that run differs from the real run."""
         return replace(self, history=deepcopy(self.history) if rerun.is_made_up else self.history)
 
     def unchecked_parts(self) -> list[Feature]:

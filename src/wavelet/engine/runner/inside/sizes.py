@@ -31,7 +31,6 @@ class Sizes:
     """Sizes the microbatches of a module call. It measures as few as possible, and none that may not fit.
 
     Args:
-        forwards: The runner of the call's forwards.
         footprint: The memory measurements so far for this kind of call.
         room: The bytes available for the activations of all waves.
     """

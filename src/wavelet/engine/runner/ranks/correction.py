@@ -71,11 +71,7 @@ class Correction:
 
 
 class DdpPeers(Peers):
-    """The ranks of the model's one DDP module. After each backward that synchronizes, they vote on a correction.
-
-    Args:
-        on_begin: A callback that runs once before the first attempt, when the batch is certain to run, or None.
-    """
+    """The ranks of the model's one DDP module. After each backward that synchronizes, they vote on a correction."""
 
     can_correct = True
 

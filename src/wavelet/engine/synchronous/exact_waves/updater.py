@@ -38,7 +38,6 @@ class OverlappingUpdater(Updater):
 
     Args:
         exchange: The all-reduce, which runs as a reduce-scatter and a later all-gather.
-        ranks: Moves the gradients between ``.grad`` and the exchange.
 
     Attributes:
         pending: The parts of the last update that have not been applied.
@@ -69,11 +68,7 @@ class OverlappingUpdater(Updater):
             self._has_left_update = False
 
     def update(self, size: float, *, fused: bool, closure: Callable[[], Any] | None = None) -> Tensor | None:
-        """Update the weights from the reduce-scattered gradient, and return the gradient norm if it was computed.
-
-        ``fused`` says whether the optimizer's fused kernel is used where possible. ``size`` is ignored, since the
-        exchange supplies the divisor, and so is ``closure``.
-        """
+        """Update from the reduce-scattered gradient. The exchange supplies ``size``, and ``closure`` is ignored."""
         scattered, divisor = self._ranks.reduce_scatter(self._exchange)
         if divisor not in (0, 1):
             divide_(scattered.known, divisor)

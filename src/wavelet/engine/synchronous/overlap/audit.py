@@ -50,7 +50,6 @@ def audit_pair(
 
     Args:
         streams: The CUDA streams of the overlapped run. They do nothing on a CPU.
-        pair: Two consecutive batches, each with its chosen features and its gradient's factor.
         tolerance: The largest error that a result may have, relative to its size.
     """
     in_turn = (action._replace(wave=None, after=()) for action in schedule.actions if action.kind != "weights")

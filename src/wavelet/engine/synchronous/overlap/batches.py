@@ -58,10 +58,7 @@ class BesideBackward(PlannedFeature):
     restores_model = True
 
     def after_forward(self, forward: FinishedForward, result: Result, changes: ForwardVerification) -> Result:
-        """Require that the forward has left the parameters alone, and pass on the loss function's ``result``.
-
-        ``changes`` records what the forward has written to.
-        """
+        """Require that the forward has left the parameters alone, and pass on the loss function's ``result``."""
         changes.require_same_parameters()
         return result
 

@@ -16,12 +16,7 @@ from wavelet.waves.schedules import Schedule
 
 
 class ManyBatches:
-    """Runs a list of batches, and passes as many as can overlap to the ``overlapper``.
-
-    Args:
-        core: The engine's shared state, which admits one call at a time and counts the batches.
-        overlapper: Decides whether batches may overlap, and runs each forward beside the previous batch's backward.
-    """
+    """Runs a list of batches, and passes as many as can overlap to the ``overlapper``."""
 
     def __init__(self, core: EngineCore, overlapper: Overlapper) -> None:
         self._core = core

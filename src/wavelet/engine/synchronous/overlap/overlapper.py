@@ -142,10 +142,7 @@ class Overlapper:
             self._runner.note_overlap(objection)
 
     def run(self, waiting: Sequence[WaitingBatch]) -> list[tuple[Shares, Schedule]]:
-        """Run the longest prefix of the batches that can overlap. `objection` must have accepted the first batch.
-
-        ``waiting`` holds the batches that have yet to run, in their order.
-        """
+        """Run the longest prefix of the batches that can overlap. `objection` must have accepted the first batch."""
         first = waiting[0].context
         alike = list(takewhile(lambda batch: batch.context.kind == first.kind, waiting))
         if len(alike) < 2 or self._runner.chooser.against_checks(first):

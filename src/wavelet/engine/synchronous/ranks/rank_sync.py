@@ -90,11 +90,7 @@ class RankSync(ExchangeRuntime):
             self._listener = None
 
     def peers(self, batch: Any, on_begin: Callable[[], None] | None, *, sends: bool) -> ExchangePeers:
-        """Return the hooks through which the attempts at one batch communicate.
-
-        ``on_begin``, unless it is None, is called once before the first attempt, when the batch is certain to run.
-        ``sends`` says whether the gradient is sent to the other ranks, starting in this batch's last backward.
-        """
+        """Return the hooks through which the attempts at one batch communicate."""
         return ExchangePeers(self, batch, on_begin, sends=sends)
 
     @property

@@ -52,18 +52,14 @@ _FAILED_ELSEWHERE = Refusal(
 
 
 class Sharding:
-    """The collectives with which the ranks of a sharded model vote, and the state that lasts between batches.
-
-    Attributes:
-        gathering: The state that decides whether all weights are gathered, so that a batch can run as microbatches.
-    """
+    """The collectives with which the ranks of a sharded model vote, and the state that lasts between batches."""
 
     def __init__(self, model: Model) -> None:
         self._shard = next(parameter for parameter in model.parameters if hasattr(parameter, "device_mesh"))
         self.gathering = Gathering()
 
     def peers(self, runner: Runner, context: BatchContext, on_begin: Callable[[], None] | None) -> ShardedPeers:
-        """Return the hooks through which the attempts at one batch communicate. `ShardedPeers` lists the arguments."""
+        """Return the hooks through which the attempts at one batch communicate."""
         return ShardedPeers(self, runner, context, on_begin)
 
     def on_any_rank(self, flag: bool) -> bool:
@@ -110,9 +106,6 @@ class ShardedPeers(Peers):
     this rank has given up for the batch.
 
     Args:
-        sharding: The collectives for voting, and the state that lasts between batches.
-        runner: The loop that runs the attempts at the batch, and calls these hooks.
-        context: The batch, with what is known before it runs.
         on_begin: A callback that runs once, before the weights are gathered or the first attempt starts, or None.
     """
 

@@ -26,8 +26,6 @@ class BackwardCalls:
     """Implements ``backward`` and ``backward_many``.
 
     Args:
-        core: The engine's shared components, such as the runner that computes each batch's gradient.
-        many: Runs a list of batches, and overlaps those that can overlap.
         begin_update: Announces an update to the other ranks, given its number of batches.
     """
 

@@ -27,9 +27,6 @@ class StepCalls:
     """Implements ``step`` and ``step_many``. Between calls the gradient sum is in ``accumulated``, not in ``.grad``.
 
     Args:
-        core: The engine's shared components, such as the runner that computes each batch's gradient and the updater
-            that steps the optimizer.
-        many: Runs a list of batches, and overlaps those that can overlap.
         scheduling: Steps the learning-rate scheduler, if there is one.
     """
 

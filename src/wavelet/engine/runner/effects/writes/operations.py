@@ -28,7 +28,6 @@ class Operations:
     """All that a `Frame` does with values.
 
     Attributes:
-        objects: Looks up attributes and items.
         call: Returns the result of calling some values with some arguments.
         iterate: Returns the items of a loop over some values.
     """

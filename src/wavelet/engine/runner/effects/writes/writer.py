@@ -60,11 +60,7 @@ class CannotRestore(Exception):
 
 
 class Writer:
-    """Raises `CannotRestore` for a write that counts and would not be undone.
-
-    Attributes:
-        site: Where the search is.
-    """
+    """Raises `CannotRestore` for a write that counts and would not be undone."""
 
     def __init__(self, restored: Restored, site: Site) -> None:
         self._restored = restored
