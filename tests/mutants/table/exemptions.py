@@ -95,7 +95,7 @@ EXEMPTIONS = [
     Exemption(SHARDED, "Split.whole(self._context.batch, self._why_not_split)", REPORTS),
     Exemption("engine/runner/budget/plain_loop.py", "Split.whole(context.batch, FITS)", BOUNDS_MEMORY),
     Exemption(PLANNER, "raise Refused(*(FITS", REPORTS),
-    Exemption("engine/runner/audit/comparison.py", "model, self._baseline, choice)", BOUNDS_MEMORY),
+    Exemption("engine/runner/audit/comparison.py", "model, self.baseline, choice)", BOUNDS_MEMORY),
     Exemption("engine/runner/audit/comparison.py", "model, baseline, choice)", BOUNDS_MEMORY),
     Exemption("engine/runner/budget/gating.py", "raise Refused(Code.NEW_PATH", BOUNDS_MEMORY),
     Exemption(INDEPENDENCE, "raise Refused(Code.MORE_MEMORY", BOUNDS_MEMORY),
