@@ -68,7 +68,6 @@ class BucketLayout:
     """The assignment of parameters to buckets, and their offsets there.
 
     Args:
-        parameters: The model's parameters.
         order: The indices of the parameters that have gradients, in the order in which the backward computes them.
         most: The size in bytes at which a bucket is closed. It is lowered to give about ``fewest`` buckets.
         fewest: The minimum number of buckets to aim for. Use 1 if all buckets are sent at once.

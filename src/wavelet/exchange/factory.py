@@ -125,7 +125,6 @@ def connect(
 
     Args:
         choice: The exchange's settings from `check_exchange`, or None for a rank that trains alone.
-        device: The device of the gradients.
         facts: The properties of the model and the engine that all ranks must share, by name.
         tensors: The tensors that must start equal on all ranks. They are overwritten in place.
 

@@ -213,7 +213,6 @@ class PartialSyncSchedule:
 
     Args:
         times: The compute and communication times to plan from.
-        parameters: The model's parameters.
         trained: Whether each parameter was ever trained.
         period: H, the number of updates per period.
         fill: Whether to use idle link time to send layers more than once per period.

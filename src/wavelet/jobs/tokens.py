@@ -44,7 +44,6 @@ def tokenize(examples: Examples, tokenizer: Any, class_ids: Mapping[str, int]) -
     Args:
         examples: Either ``chats``, whose answers are learned, or ``texts``. Texts may come with second texts
             (``pairs``), and with class names (``labels``) or regression targets (``scores``).
-        class_ids: The id of each class name.
 
     Raises:
         ValueError: The tokenizer cannot render the chats, or no answer is within its length.

@@ -286,8 +286,8 @@ MUTANTS = [
     Mutant(
         "module-state-gradients-after-check",
         "safety/state/rehearsal.py",
-        "give_gradients(parameters, gradients)",
-        "pass",
+        "stack.callback(give_gradients, parameters, take_gradients(parameters))",
+        "take_gradients(parameters)",
         f"{SPLITTING_GUARDS}::test_the_check_leaves_earlier_gradients_and_the_random_state",
     ),
     Mutant(

@@ -54,8 +54,8 @@ MUTANTS = [
     Mutant(
         "reach-large-array",
         "safety/state/rehearsal.py",
-        "reporting_writes(saved.loss_state, model):",
-        "nullcontext():",
+        "reporting_writes(saved.loss_state, model), ",
+        "",
         "tests/safety/state/test_large_data.py::test_a_write_is_reported_once[item]",
     ),
     Mutant(

@@ -11,9 +11,10 @@ from torch import Tensor, nn
 
 from wavelet.decisions.purpose import EVALUATION, TRAINING, Purpose
 from wavelet.engine.common.tool import Tool, Words, tool_of
-from wavelet.engine.common.validation import check_count, check_switch
+from wavelet.engine.common.validation import check_switch
 from wavelet.engine.optimizers import UpdateSettings
 from wavelet.exchange import Choice
+from wavelet.exchange.choice import check_whole
 from wavelet.optimizations.kernels.registry import KERNELS
 
 if TYPE_CHECKING:
@@ -124,9 +125,9 @@ class Tuning:
             ValueError: An argument is invalid; the message names the first.
         """
         if microbatches not in (None, "auto"):
-            check_count("microbatches", microbatches)
+            check_whole("microbatches", microbatches)
         if audit not in (None, "auto"):
-            check_count("audit", audit)
+            check_whole("audit", audit)
         if not divide and microbatches not in (None, "auto", 1):
             raise ValueError(f"divide=False keeps batches whole, but microbatches={microbatches}: leave one out.")
 

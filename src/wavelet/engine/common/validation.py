@@ -19,6 +19,7 @@ from wavelet._utils._torch.modules import Loss
 from wavelet._utils.text.warnings import TrainingWarning, warn
 from wavelet.devices import move
 from wavelet.engine.optimizers import UpdateSettings, members, rule_named
+from wavelet.exchange.choice import check_whole
 
 MAX_WAVES = 64
 AUTO_RESYNC = 32
@@ -44,10 +45,10 @@ def check(
         ValueError: An argument is invalid; the message names the first.
     """
     if waves != "auto":
-        check_count("waves", waves)
+        check_whole("waves", waves)
     if isinstance(waves, int) and waves > MAX_WAVES:
         raise ValueError(f"waves={waves} is more than the limit of {MAX_WAVES}: two are usually best.")
-    check_count("accumulate", accumulate)
+    check_whole("accumulate", accumulate)
     rule = rule_named(update)
     check_switch("divide", divide)
     num_waves = waves if isinstance(waves, int) else 2
@@ -57,7 +58,7 @@ def check(
             f"batches: give accumulate={num_waves}, or waves=1."
         )
     if resync is not None and not (isinstance(resync, str) and resync == "auto"):
-        check_count("resync", resync)
+        check_whole("resync", resync)
         if update != "neighbour":
             raise ValueError(
                 f"resync={resync} has no meaning under update={update!r}, where waves do not drift apart: leave it out."
@@ -87,12 +88,6 @@ def listed_batches(batches: Iterable[Any]) -> list[Any]:
     if isinstance(batches, Sequence):
         return list(batches)
     return [move(batch, None, copy=True) for batch in batches]  # a loader may fill the same memory again
-
-
-def check_count(name: str, value: object) -> None:
-    """Raise a ValueError unless the argument ``name`` is an integer of at least 1."""
-    if not isinstance(value, int) or isinstance(value, bool) or value < 1:
-        raise ValueError(f"{name}={value!r} makes no sense: use a whole number of at least 1.")
 
 
 def check_switch(name: str, value: object) -> None:

@@ -68,7 +68,6 @@ class Ranks:
 
     Args:
         group: The user's group whose ranks take part, or None for all ranks.
-        device: The device of the gradients.
         timeout: The seconds after which a collective fails.
     """
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from torch import nn
@@ -45,19 +45,15 @@ def rehearsal(
         saved = SavedState(device)
         saved.capture_objects(loss, model)
         saved.capture_modules(model, others)
-        gradients = take_gradients(parameters)
-        with reporting_writes(saved.loss_state, model):
-            try:
-                with (
-                    replaced_attributes(_this_thread, is_in_rehearsal=True),
-                    without_recurring_warnings(),
-                    without_setting_to_itself(),
-                    saved.modules.watching() if watches else nullcontext(),
-                ):
-                    yield saved
-            finally:
-                saved.restore()
-                give_gradients(parameters, gradients)
+        with reporting_writes(saved.loss_state, model), ExitStack() as stack:
+            stack.callback(give_gradients, parameters, take_gradients(parameters))  # even if restoring is interrupted
+            stack.callback(saved.restore)
+            stack.enter_context(replaced_attributes(_this_thread, is_in_rehearsal=True))
+            stack.enter_context(without_recurring_warnings())
+            stack.enter_context(without_setting_to_itself())
+            if watches:
+                stack.enter_context(saved.modules.watching())
+            yield saved
 
 
 def is_in_rehearsal() -> bool:
