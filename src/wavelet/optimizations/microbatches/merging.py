@@ -31,11 +31,7 @@ from torch import Tensor
 
 from wavelet.decisions.refusal import Code, Refused
 from wavelet.devices.host import rows_of, send
-from wavelet.model.outputs import (
-    is_close_leaf,
-    leaves_of,
-    with_leaves,
-)
+from wavelet.model.outputs import is_close_leaf, leaves_of, with_leaves
 from wavelet.optimizations.microbatches.microbatch import Microbatch, Result
 from wavelet.optimizations.microbatches.weighting import all_shares
 

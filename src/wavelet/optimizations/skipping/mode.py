@@ -16,10 +16,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from wavelet._utils._torch.autograd import StopRecomputationError
-from wavelet._utils._torch.interception import (
-    is_out_of_reach,
-    saved_tensor_hooks,
-)
+from wavelet._utils._torch.interception import is_out_of_reach, saved_tensor_hooks
 from wavelet._utils._torch.lookups import AwaitsUpdate
 from wavelet._utils._torch.replays import REPLAYS, noticing_replays
 from wavelet._utils._torch.tensors import tree_leaves, without_subclass_overrides

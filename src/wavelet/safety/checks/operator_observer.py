@@ -38,13 +38,7 @@ from wavelet._utils.blame import delegate
 from wavelet.decisions.refusal import OWN_BACKWARD, Refusal, Refused
 from wavelet.model.module_contents import Withheld
 from wavelet.model.program import Call, Program, describe_call, passes_calls_on
-from wavelet.model.writes import (
-    WRITERS,
-    as_sequence,
-    as_tuple,
-    has_own_storage,
-    written_by,
-)
+from wavelet.model.writes import WRITERS, as_sequence, as_tuple, has_own_storage, written_by
 from wavelet.safety.checks.arrangements import KIND_OF_FUNCTION
 from wavelet.safety.state.saved_state import SavedState
 from wavelet.safety.state.snapshot import WriteLog

@@ -28,15 +28,7 @@ from wavelet.tools.bench.systems import (
 )
 from wavelet.tools.bench.tables import BenchProgress, about_columns, document, results_table
 from wavelet.tools.bench.verdict import about_strategies, geometric_means, judge, judge_ranks, make_rows, sentences
-from wavelet.tools.cli.options import (
-    FINE_TUNING,
-    CommandError,
-    RuleOption,
-    choose_device,
-    load_job,
-    names_in,
-    refusing,
-)
+from wavelet.tools.cli.options import FINE_TUNING, CommandError, RuleOption, choose_device, load_job, names_in, refusing
 from wavelet.tools.report.machine import available_cores, threads_of_rank
 from wavelet.tools.report.outputfile import JsonFile
 from wavelet.tools.report.progress import measuring

@@ -29,14 +29,7 @@ from wavelet.decisions.refusal import Code, Feature, Refusal, Refused
 from wavelet.devices import Device
 from wavelet.devices.device import RandomState
 from wavelet.engine.runner.inside.assembly import Assembly
-from wavelet.engine.runner.inside.calls import (
-    ModuleCall,
-    ModuleMicrobatch,
-    ModuleResult,
-    leaf_like,
-    leaves_of,
-    rebuilt,
-)
+from wavelet.engine.runner.inside.calls import ModuleCall, ModuleMicrobatch, ModuleResult, leaf_like, leaves_of, rebuilt
 from wavelet.engine.runner.inside.independence import EARLIER_GRAPH, Finding
 from wavelet.model.graph import Graph
 from wavelet.optimizations.microbatches.leaks import READS_PADDING

@@ -17,12 +17,7 @@ from torch import nn
 from wavelet.engine.runner.effects.noticing import is_noticed
 from wavelet.engine.runner.effects.outlets import is_outlet
 from wavelet.engine.runner.effects.writes.frame import Frame
-from wavelet.engine.runner.effects.writes.natives import (
-    KNOWN_BY_CLASS,
-    Natives,
-    behind_reference,
-    may_write_by_name,
-)
+from wavelet.engine.runner.effects.writes.natives import KNOWN_BY_CLASS, Natives, behind_reference, may_write_by_name
 from wavelet.engine.runner.effects.writes.objects import Objects, as_method
 from wavelet.engine.runner.effects.writes.operations import Operations
 from wavelet.engine.runner.effects.writes.restored import Restored

@@ -18,13 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from wavelet.engine.runner.effects.noticing import is_noticed
-from wavelet.engine.runner.effects.writes.objects import (
-    ARRAYS,
-    BUILTIN_CONTAINERS,
-    Objects,
-    Reader,
-    matching_names,
-)
+from wavelet.engine.runner.effects.writes.objects import ARRAYS, BUILTIN_CONTAINERS, Objects, Reader, matching_names
 from wavelet.engine.runner.effects.writes.scope import imported
 from wavelet.engine.runner.effects.writes.tables import is_table, only_reads
 from wavelet.engine.runner.effects.writes.values import (

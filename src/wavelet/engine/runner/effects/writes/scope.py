@@ -13,15 +13,7 @@ from types import FunctionType
 
 from wavelet.engine.runner.effects.writes.objects import Objects
 from wavelet.engine.runner.effects.writes.sources import names_of
-from wavelet.engine.runner.effects.writes.values import (
-    OTHER,
-    CallArguments,
-    Literal,
-    Made,
-    Values,
-    existing,
-    union,
-)
+from wavelet.engine.runner.effects.writes.values import OTHER, CallArguments, Literal, Made, Values, existing, union
 from wavelet.engine.runner.effects.writes.writer import Author, WriteKind, Writer
 from wavelet.safety.state.held import UNSET, contents_of
 from wavelet.safety.state.user_code import is_library_file
