@@ -146,11 +146,11 @@ def until(happened, *processes):
 def forked_worker(command, *, encoding, **options):
     """`subprocess.Popen` for the workers of ``wavelet bench``."""
     _, _, module = command
-    return Process(_main_of, module, **options)
+    return Process(_serve_as, module, **options)
 
 
-def _main_of(module):
-    importlib.import_module(module).main()
+def _serve_as(module):
+    importlib.import_module(module).serve()
 
 
 def run_code(code):
