@@ -243,9 +243,9 @@ def test_a_check_waits_for_a_backward_whose_hook_it_would_undo():
     with make(Text(depth=1), loss, update="neighbour") as engine:
         with mock.patch.object(cost, "MIN_WORK", 1e12):
             engine.step_many([texts(), texts(), {**texts(), "hooks": True}])
-        waves = engine.runtime.machinery.waves
-        wait = waves.wait
-        with mock.patch.object(waves, "wait", lambda ready: ready() or may_go_on.set() or wait(ready)):
+        turns = engine.runtime.machinery.waves.turns
+        wait = turns.wait
+        with mock.patch.object(turns, "wait", lambda ready: ready() or may_go_on.set() or wait(ready)):
             engine.step(texts())
     assert set(during_checks) == {1}
     assert hooked == [1]
