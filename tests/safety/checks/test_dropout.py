@@ -94,3 +94,15 @@ def test_the_name_of_a_function_does_not_change_the_schedule(apply, path, name):
     with wavelet.Wavelet(model, None, loss) as engine:
         engine.backward(texts(size=32))
     assert path_of(engine.schedule) == path, engine.schedule
+
+
+def test_a_mask_of_torch_nn_is_dropout_behind_the_fast_paths_mode_too():
+    """The mode's own frames lie between such a function and its operator only in the runs that skip."""
+    in_torch_nn = types.FunctionType(unscaled.__code__, {"__name__": "torch.nn.functional", "KEEP": KEEP})
+
+    def loss(model, batch):
+        return F.cross_entropy(in_torch_nn(pooled(model, batch)), batch["classes"])
+
+    with wavelet.Wavelet(Text(), None, loss) as engine:
+        engine.backward(texts(size=32))
+    assert path_of(engine.schedule) == "split skipping", engine.schedule

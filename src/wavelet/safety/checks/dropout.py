@@ -26,7 +26,8 @@ from torch import Tensor
 from wavelet._utils._torch.interception import saved_tensor_hooks
 from wavelet._utils._torch.tensors import storage_id, tree_leaves
 
-_PASSES_OPERATORS_ON = ("torch._", "torch.utils.", "wavelet.waves.", "wavelet._utils.")
+_OWN_MODES = ("wavelet.optimizations.", "wavelet.safety.", "wavelet.waves.", "wavelet._utils.")
+_PASSES_OPERATORS_ON = ("torch._", "torch.utils.", *_OWN_MODES)
 """The modules whose frames lie between an operator's caller and the first dispatch mode."""
 _ROUNDING = 1e-6
 """The relative tolerance between ``keep`` and a divisor, since either may have been rounded to float32."""
