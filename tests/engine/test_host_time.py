@@ -1,40 +1,19 @@
 """The Python code of a step stays short, and the cost model counts what is left of it as serial."""
 
-import sys
-from collections import Counter
 from itertools import product
-from pathlib import Path
 
 import pytest
 import torch
 from torch.nn import functional as F
 
 import wavelet
+from tests.records.calls import counting_calls
 from tests.support.processors import WITHOUT_BF16, imitate
 from tests.support.texts import Text, assert_plain, classify, logits, next_token, path_of, texts
 from wavelet.batch import cost
 from wavelet.optimizations.skipping.rows import PendingRows
 from wavelet.safety.checks.probe import Probed
 from wavelet.tools.bench import host_time
-
-OWN_CODE = str(Path(wavelet.__file__).parent)
-
-
-def python_calls(step):
-    """Count by their names the calls of Wavelet's functions, and of torch's walk through the modules."""
-    calls = Counter()
-
-    def note(frame, event, _):
-        code = frame.f_code
-        if event == "call" and (code.co_filename.startswith(OWN_CODE) or code.co_name == "named_modules"):
-            calls[code.co_name] += 1
-
-    sys.setprofile(note)
-    try:
-        step()
-    finally:
-        sys.setprofile(None)
-    return calls
 
 
 @pytest.mark.parametrize(("name", "for_each_operator"), [(host_time.ENCODER, 17), (host_time.DECODER, 20)])
@@ -44,7 +23,8 @@ def test_a_step_that_skips_makes_few_python_calls(name, for_each_operator, large
     with wavelet.Wavelet(model, None, host_time.loss_of, microbatches=1, skip=True) as engine:
         for _ in range(3):
             engine.backward(batch)
-        calls = python_calls(lambda: engine.backward(batch))
+        with counting_calls() as calls:
+            engine.backward(batch)
     assert path_of(engine.schedule) == "whole skipping"
     operators = host_time.count_operators(lambda: host_time.loss_of(model, batch))
     assert calls["named_modules"] < len(list(model.modules()))
