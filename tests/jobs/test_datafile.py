@@ -43,6 +43,11 @@ def test_a_guessed_encoding_is_reported(read):
         assert read(CLEAN.encode("cp1252")).texts == TEXTS
 
 
+def test_that_report_escapes_the_name_of_the_file(read):
+    with pytest.warns(UserWarning, match=r"data\.\\u202e\.csv: line 2"):
+        read(CLEAN.encode("cp1252"), "\u202e.csv")
+
+
 def test_a_class_with_one_example_is_reported(read):
     with pytest.warns(UserWarning, match="only line 6 has the label '4'"):
         read(CLEAN + "x,a\ny,b\nTotal,4\n")

@@ -75,6 +75,12 @@ def test_far_dates_are_not_suggested_as_a_second_text(save, kind, step, first_da
     assert [row.text for row in unlabelled(FOR_TEXTS, data).rows] == TEXTS
 
 
+def test_a_date_that_cannot_be_printed_becomes_neither_a_text_nor_an_id(save):
+    with pytest.raises(ValueError, match="row 1 has binary data for 'text'"):
+        examples(save(text=FAR_FUTURE), "--text-column text")
+    assert {row.id for row in unlabelled(FOR_TEXTS, save(id=FAR_FUTURE)).rows} == {None}
+
+
 def test_a_second_text_is_suggested_as_a_pair(save):
     with pytest.warns(DataWarning, match="--pair-column extra"):
         unlabelled(FOR_TEXTS, save(extra=TEXTS))

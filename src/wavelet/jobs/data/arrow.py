@@ -32,6 +32,8 @@ _SHORT_CELL_BYTES = 256
 _NUMBER_BYTES = 8
 _CONVERSION_ERRORS = (ValueError, OverflowError, KeyError, NotImplementedError)
 """These are raised for nanoseconds without pandas, invalid UTF-8, years beyond 9999, and unknown time zones."""
+_UNPRINTABLE_DATE = "<value out of range"
+"""The start of what pyarrow prints in place of a date or a time whose year is too large."""
 _UNCONVERTIBLE = b"?"
 """Stands for a value that Python cannot hold. Like any binary data, it is refused only if an example needs it."""
 
@@ -169,7 +171,9 @@ def _converted(scalar: Any) -> Any:
             return {name: _converted(field) for name, field in scalar.items()}
         if isinstance(scalar, ListScalar):
             return list(map(_converted, scalar.values))
-        return scalar.cast("string").as_py()
+        text = scalar.cast("string").as_py()
+        if not text.startswith(_UNPRINTABLE_DATE):
+            return text
     return _UNCONVERTIBLE
 
 

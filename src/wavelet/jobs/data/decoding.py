@@ -8,7 +8,7 @@ import re
 import zlib
 from pathlib import Path
 
-from wavelet._utils.text.warnings import DataWarning, warn
+from wavelet.jobs.data.values import warn_of_data
 
 MAX_LINE_BYTES = 16 * 2**20
 MAX_FILE_BYTES = 2**30
@@ -82,7 +82,7 @@ def _decode(raw: bytearray, path: Path) -> str:
         text = raw.decode("cp1252", "replace")
         if encoding != "utf-8" or _is_mostly_utf8(raw) or "\ufffd" in text or "\0" in text:
             raise ValueError(f"line {line} is not valid {encoding.upper()}: save the file as UTF-8 text") from error
-        warn(f"{path}: line {line} is not UTF-8, so the file is read as Windows-1252.", DataWarning)
+        warn_of_data(f"{path}: line {line} is not UTF-8, so the file is read as Windows-1252.")
     if "\0" in text:
         line = text.count("\n", 0, text.index("\0")) + 1
         raise ValueError(f"line {line} has a NUL character: save the file as UTF-8 text")

@@ -18,8 +18,6 @@ _CALENDAR_WORD = re.compile(
     re.IGNORECASE,
 )
 _YEAR_OR_TIME = re.compile(r"(?<![\d.,])(19|20)\d\d(?!\d)|\d:\d\d|\d[./-]\w+[./-]\d\d")
-_UNPRINTABLE_DATE = re.compile(r"<value out of range: -?\d+>")
-"""What pyarrow makes of a date or a time whose year is too large to print."""
 
 
 def are_dates(values: Sequence[Any]) -> bool:
@@ -28,8 +26,6 @@ def are_dates(values: Sequence[Any]) -> bool:
 
 
 def _is_date(text: str) -> bool:
-    if _UNPRINTABLE_DATE.fullmatch(text):
-        return True
     has_other_words = any(not _CALENDAR_WORD.fullmatch(word[0]) for word in re.finditer(r"[^\W\d]+", text))
     return not has_other_words and as_number(text) is None and bool(_YEAR_OR_TIME.search(text))
 

@@ -9,7 +9,6 @@ from contextlib import suppress
 from itertools import islice
 from typing import NamedTuple
 
-from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.data import names, tagged
 from wavelet.jobs.data.image_files import is_image
 from wavelet.jobs.data.image_store import ImageStore
@@ -269,7 +268,7 @@ def _warn_of_doubtful_header(
     if is_for_predictions and not is_table and (has_lines_above or _is_spaced(lines[index], delimiter)):
         consequences.append(f"the lines below it are divided at each {delimiter!r}")
     if consequences:
-        warn(f"Line {index + 1} is taken for the header, so {' and '.join(consequences)}.", DataWarning)
+        warn_of_data(f"Line {index + 1} is taken for the header, so {' and '.join(consequences)}.")
 
 
 def _cells(line: str, delimiter: str) -> list[str]:

@@ -79,7 +79,7 @@ def bench_paired(tasks: Sequence[PairedTask], rows: Sequence[str], target: JsonF
     show_means(means(finished))
     for job in finished:
         # A job that fails under autocast without Wavelet, as by calling ``numpy()``, still has its float32 results.
-        optional = _MAY_FAIL | BF16_LOOPS if "written-bf16" in job["failures"] else _MAY_FAIL
+        optional = (_MAY_FAIL | BF16_LOOPS) if "written-bf16" in job["failures"] else _MAY_FAIL
         for row, failure in job["failures"].items():
             if row not in optional:
                 raise RunFailed(f"{LOOPS[row].title}: {failure['reason']}", failure["details"])

@@ -12,9 +12,8 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import IO, TYPE_CHECKING, Any
 
-from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.data.id_columns import OWN_HEADINGS
-from wavelet.jobs.data.values import printable
+from wavelet.jobs.data.values import warn_of_data
 
 if TYPE_CHECKING:
     from wavelet.jobs.data.input_rows import InputRow
@@ -52,7 +51,7 @@ def write_csv(file: IO[str], columns: Sequence[str], predictions: Iterable[Predi
         writer.writerow(cells.values())
     if changed_ids:
         finding = f"Ids that a spreadsheet would run as formulas get an apostrophe, first {changed_ids[0]!r}"
-        warn(printable(f"{finding}. An --output that ends in .jsonl keeps them as they are."), DataWarning)
+        warn_of_data(f"{finding}. An --output that ends in .jsonl keeps them as they are.")
 
 
 def write_json_lines(file: IO[str], columns: Sequence[str], predictions: Iterable[Prediction]) -> None:
