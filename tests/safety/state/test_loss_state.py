@@ -17,6 +17,7 @@ import wavelet
 from tests.exchange.ranks import run
 from tests.support.logs import Log
 from tests.support.loss_state import restoring
+from tests.support.refusals import watch_codes
 from tests.support.texts import (
     WORDS,
     Text,
@@ -31,6 +32,7 @@ from tests.support.texts import (
     schedule_as_large,
     texts,
 )
+from wavelet.decisions.refusal import Code, Feature
 
 pytestmark = pytest.mark.usefixtures("large_models")
 STEPS = 4
@@ -368,7 +370,7 @@ PADDING_STATISTICS = {
 
 
 @pytest.mark.parametrize("case", PADDING_STATISTICS)
-def test_state_that_reads_the_padding_keeps_all_tokens(case):
+def test_state_that_reads_the_padding_keeps_all_tokens(case, monkeypatch):
     def make_loss():
         def loss(model, batch):
             scores = model(batch["ids"], batch["attention_mask"])
@@ -380,9 +382,9 @@ def test_state_that_reads_the_padding_keeps_all_tokens(case):
         kept = {"center": torch.zeros(WORDS), "log": [], "array": numpy.zeros(WORDS, "float32")}
         return loss, lambda: kept
 
-    schedule = train_beside_plain_loop(make_loss)
-    assert path_of(schedule) == "whole"
-    assert "the value of" in schedule.reason
+    codes = watch_codes(monkeypatch)
+    assert path_of(train_beside_plain_loop(make_loss)) == "whole"
+    assert codes[Feature.TOKENS] is Code.DIFFERENT_RESULT
 
 
 def test_state_that_differs_between_plain_runs_is_no_obstacle_to_skipping():
@@ -400,7 +402,7 @@ def test_state_that_differs_between_plain_runs_is_no_obstacle_to_skipping():
 
 @pytest.mark.parametrize("place", ["variable", "module"])
 @pytest.mark.parametrize("first_step", [0, 2])
-def test_a_hook_behind_a_flag_is_registered_once(place, first_step):
+def test_a_hook_behind_a_flag_is_registered_once(place, first_step, monkeypatch):
     def make_loss():
         def loss(model, batch):
             owner = model if place == "module" else flags
@@ -412,7 +414,9 @@ def test_a_hook_behind_a_flag_is_registered_once(place, first_step):
         flags = types.SimpleNamespace()
         return loss, tuple
 
-    assert "gradient hook" in train_beside_plain_loop(make_loss).reason
+    codes = watch_codes(monkeypatch)
+    train_beside_plain_loop(make_loss)
+    assert codes[Feature.SPLIT] is Code.HOOK
 
 
 @pytest.mark.parametrize("namespace", [types.SimpleNamespace, argparse.Namespace])
