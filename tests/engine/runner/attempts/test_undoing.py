@@ -199,7 +199,7 @@ def test_batches_that_keep_failing_are_tried_less_often():
     assert len(attempts) == 7  # batches 0, 1, 2, 4, 8, 16 and 32
 
 
-@pytest.mark.parametrize("budget", ["2MiB", "8MiB"])
+@pytest.mark.parametrize("budget", ["2.4MiB", "8MiB"])
 def test_a_batch_that_must_stay_whole_under_a_budget_runs_inside_modules_or_raises_before_any_update(budget):
     """The smaller budget has room only for single samples, in which a count of zero boxes is clamped to one."""
 
