@@ -35,6 +35,7 @@ from wavelet._utils._torch import self_tests
 from wavelet._utils._torch.autograd import next_node_number
 from wavelet._utils._torch.scripts import noticing_scripts
 from wavelet._utils._torch.tensors import base_of, is_operator
+from wavelet._utils.attributes import replaced_attributes
 from wavelet._utils.blame import delegate
 from wavelet.batch import cost
 from wavelet.decisions.refusal import Code, Feature, Refusal
@@ -84,6 +85,7 @@ class ChannelsLast(Kernel):
         super().__init__(ledger)
         self._nodes = PrivateNodes()
         self._private = PrivateTensors(self._nodes, ledger.uncounted_writes)
+        self._has_converted = CHANNELS_LAST in ledger.used
 
     @staticmethod
     def suits(modules: Sequence[nn.Module]) -> bool:
@@ -129,6 +131,10 @@ class ChannelsLast(Kernel):
     def restore(self, arguments: Iterable[Any]) -> None:
         """Give the usual strides to the arguments of a call whose operators may be hidden."""
         self._private.restore(_tensors_in(arguments))
+
+    def rewinding(self) -> Callable[[], AbstractContextManager[None]]:
+        """Return what surrounds each recomputation of a block that begins now, so that it converts the same tensors."""
+        return partial(replaced_attributes, self, _has_converted=self._has_converted)
 
     def handlers(self) -> dict[Any, Handler]:
         """Return handlers for the safe operators that no faster kernel has taken."""
@@ -200,7 +206,7 @@ class ChannelsLast(Kernel):
             return False
         if func is torch.conv2d:
             weight_shape = operands[1].shape
-        elif Feature.FAST_CONVOLUTIONS in self._ledger.parts and CHANNELS_LAST in self._ledger.used:
+        elif Feature.FAST_CONVOLUTIONS in self._ledger.parts and self._has_converted:
             # A normalization gets its kernel, for a conversion that a convolution like this would make next anyway.
             # It never makes the first one, since the network may have only depthwise and pointwise convolutions.
             weight_shape = torch.Size((images.size(1), images.size(1), 3, 3))
@@ -216,6 +222,7 @@ class ChannelsLast(Kernel):
 
     def _converted(self, images: Tensor) -> Tensor:
         self._ledger.used.add(CHANNELS_LAST)
+        self._has_converted = True
         self._ledger.uncounted_writes.rely_on(CHANNELS_LAST, images)  # the backward reads the copy
         converted = images.clone(memory_format=torch.channels_last)
         self._private.add(converted)

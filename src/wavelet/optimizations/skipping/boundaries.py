@@ -14,7 +14,7 @@ gets the same layout again, so that the same operators save tensors of the same 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import cache
 from typing import Any
 
@@ -93,10 +93,11 @@ class ScopedMode(TorchFunctionMode):
         self._scope.flush()
         descents = list(map(self.lineage.descent, args))
         kept: set[int] = set()  # the first run fills it, and the recomputation reads it
+        rewound = nullcontext if self._channels_last is None else self._channels_last.rewinding()
 
         def recompute(*inputs: Any, **named: Any) -> None:
             input_descents = descents[len(descents) - len(inputs) :]
-            with self.ledger.not_counting(), self._block(inputs, input_descents, kept):
+            with self.ledger.not_counting(), rewound(), self._block(inputs, input_descents, kept):
                 try:
                     delegate(function, *inputs, **named)
                 except StopRecomputationError:  # in the context managers it would hold the graph in a cycle

@@ -114,6 +114,14 @@ def test_each_passes_its_audit(case):
     assert (schedule.rewritten, schedule.audit.batch) == (WITH_KERNELS, 0), schedule
 
 
+@pytest.mark.parametrize("options", [ALONE, {}], ids=["alone", "audited"])
+def test_a_recomputed_normalization_before_the_first_conversion_stays_as_it_was(options):
+    """A normalization converts its input only after a convolution has, and in the backward one always has."""
+    model = Network(lambda model, maps: checkpoint(lambda x: model.norm(x).relu(), maps, use_reentrant=False))
+    model.first = nn.ZeroPad3d((0, 0, 0, 0, 0, 29))  # makes 32 channels without a convolution
+    assert assert_trains_plainly(model, **options).rewritten == WITH_KERNELS
+
+
 @pytest.mark.parametrize(
     "noise", [torch.randn_like, F.dropout, F.alpha_dropout, lambda maps: torch.empty_like(maps).uniform_()]
 )
