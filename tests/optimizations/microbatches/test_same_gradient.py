@@ -184,6 +184,19 @@ def test_outputs_have_the_order_and_shape_of_the_whole_batch():
             assert engine.schedule.trimmed
 
 
+@pytest.mark.parametrize("layout", [torch.contiguous_format, torch.channels_last], ids=str)
+def test_returned_images_have_the_layout_of_the_whole_batch(layout):
+    def loss(model, images):
+        maps = model(images)
+        return {"loss": maps.square().mean(), "maps": maps}
+
+    model, images = nn.Conv2d(3, 4, 3), torch.randn(8, 3, 7, 9).contiguous(memory_format=layout)
+    with wavelet.Wavelet(model, None, loss, microbatches=2) as engine:
+        merged = engine.backward(images).outputs["maps"]
+    assert engine.schedule.microbatches == 2
+    torch.testing.assert_close(merged, model(images), check_stride=True)
+
+
 def test_an_output_that_cannot_be_merged_keeps_the_batch_whole():
     def loss(model, batch):
         return {"loss": classify(model, batch), "median": pooled(model, batch).median()}

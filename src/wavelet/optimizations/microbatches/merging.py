@@ -219,6 +219,9 @@ def _merge_rows(rule: str, values: Sequence[Tensor], microbatches: Sequence[Micr
 
     num_samples = sum(map(len, values))
     whole = values[0].new_full((num_samples, *row_shape), _fill_of(rule))
+    if all(value.is_contiguous(memory_format=torch.channels_last) and not value.is_contiguous() for value in values):
+        channels, height, width = row_shape  # the whole batch's images would be channels-last too
+        whole = whole.view(num_samples, height, width, channels).permute(0, 3, 1, 2)
     for value, microbatch, cuts in zip(values, microbatches, cuts_by_microbatch, strict=True):
         rows = send(torch.tensor(microbatch.rows, device="cpu"), whole.device)
         kept = [slice(left, size - right) for size, (left, right) in zip(row_shape, cuts, strict=True)]
