@@ -85,6 +85,8 @@ class ChannelsLast(Kernel):
         super().__init__(ledger)
         self._nodes = PrivateNodes()
         self._private = PrivateTensors(self._nodes, ledger.uncounted_writes)
+        # Each forward has its own kernel, but the microbatches of a batch share the ledger. A conversion in an earlier
+        # one has already shown that the network gains from the layout. It is a copy, which `rewinding` can reset.
         self._has_converted = CHANNELS_LAST in ledger.used
 
     @staticmethod
@@ -133,7 +135,12 @@ class ChannelsLast(Kernel):
         self._private.restore(_tensors_in(arguments))
 
     def rewinding(self) -> Callable[[], AbstractContextManager[None]]:
-        """Return what surrounds each recomputation of a block that begins now, so that it converts the same tensors."""
+        """Return a factory of context managers, each of which temporarily resets this kernel to its present state.
+
+        Call this where a checkpointed block begins, and run each recomputation of the block in one of those contexts.
+        A normalization converts its input only after a convolution has. Without the reset, a recomputation would also
+        count the convolutions that came later, and so could save other tensors than the block's first run.
+        """
         return partial(replaced_attributes, self, _has_converted=self._has_converted)
 
     def handlers(self) -> dict[Any, Handler]:
