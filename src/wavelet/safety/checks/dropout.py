@@ -25,9 +25,12 @@ from torch import Tensor
 
 from wavelet._utils._torch.interception import saved_tensor_hooks
 from wavelet._utils._torch.tensors import storage_id, tree_leaves
+from wavelet.model.program import ENGINE_PACKAGES
 
-_OWN_MODES = ("wavelet.optimizations.", "wavelet.safety.", "wavelet.waves.", "wavelet._utils.")
-_PASSES_OPERATORS_ON = ("torch._", "torch.utils.", *_OWN_MODES)
+_PACKAGES_BELOW_ENGINE = tuple(f"wavelet.{name}." for name in ENGINE_PACKAGES if name != "engine")
+"""The search for an operator's caller must end at ``wavelet.engine``, beyond which lies the training loop and not the
+forward. That package's own modes pass operators on directly from ``__torch_function__``, which is known by its name."""
+_PASSES_OPERATORS_ON = ("torch._", "torch.utils.", *_PACKAGES_BELOW_ENGINE)
 """The modules whose frames lie between an operator's caller and the first dispatch mode."""
 _ROUNDING = 1e-6
 """The relative tolerance between ``keep`` and a divisor, since either may have been rounded to float32."""
