@@ -219,7 +219,7 @@ def _merge_rows(rule: str, values: Sequence[Tensor], microbatches: Sequence[Micr
 
     num_samples = sum(map(len, values))
     whole = values[0].new_full((num_samples, *row_shape), _fill_of(rule))
-    if all(value.is_contiguous(memory_format=torch.channels_last) and not value.is_contiguous() for value in values):
+    if all(map(_is_only_channels_last, values)):
         channels, height, width = row_shape  # the whole batch's images would be channels-last too
         whole = whole.view(num_samples, height, width, channels).permute(0, 3, 1, 2)
     for value, microbatch, cuts in zip(values, microbatches, cuts_by_microbatch, strict=True):
@@ -228,6 +228,11 @@ def _merge_rows(rule: str, values: Sequence[Tensor], microbatches: Sequence[Micr
         index: Any = (rows, *kept)
         whole[index] = value
     return whole
+
+
+def _is_only_channels_last(tensor: Tensor) -> bool:
+    """Whether a tensor is channels-last and not also contiguous, as images of one channel or one pixel are."""
+    return tensor.is_contiguous(memory_format=torch.channels_last) and not tensor.is_contiguous()
 
 
 def _fill_trimmed(rule: str, whole: Any, values: Sequence[Any], microbatches: Sequence[Microbatch]) -> Any:
