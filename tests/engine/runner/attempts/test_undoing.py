@@ -201,7 +201,10 @@ def test_batches_that_keep_failing_are_tried_less_often():
 
 @pytest.mark.parametrize("budget", ["2.4MiB", "8MiB"])
 def test_a_batch_that_must_stay_whole_under_a_budget_runs_inside_modules_or_raises_before_any_update(budget):
-    """The smaller budget has room only for single samples, in which a count of zero boxes is clamped to one."""
+    """The smaller budget has room only for single samples, in which a count of zero boxes is clamped to one.
+
+    One sample needs 2.1 MiB on torch 2.14. With less, the error would name that cause, and not the whole batch.
+    """
 
     def loss(model, batch):
         return classify(model, batch) + (boxes(model, batch) if is_on else 0)
