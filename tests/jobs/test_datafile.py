@@ -43,7 +43,7 @@ def test_a_guessed_encoding_is_reported(read):
         assert read(CLEAN.encode("cp1252")).texts == TEXTS
 
 
-def test_that_report_escapes_the_name_of_the_file(read):
+def test_the_warning_of_a_guessed_encoding_escapes_the_file_name(read):
     with pytest.warns(UserWarning, match=r"data\.\\u202e\.csv: line 2"):
         read(CLEAN.encode("cp1252"), "\u202e.csv")
 

@@ -11,6 +11,7 @@ from tests.jobs.conftest import settings_of
 from tests.jobs.data.test_saved_reading import FOR_TEXTS, labelled, unlabelled
 from wavelet import DataWarning
 from wavelet.jobs.data import arrow, decoding
+from wavelet.jobs.unlabelled import read_unlabelled
 
 pytestmark = [pytest.mark.usefixtures("in_empty_folder"), pytest.mark.filterwarnings("error::wavelet.DataWarning")]
 
@@ -76,9 +77,25 @@ def test_far_dates_are_not_suggested_as_a_second_text(save, kind, step, first_da
 
 
 def test_a_date_that_cannot_be_printed_becomes_neither_a_text_nor_an_id(save):
-    with pytest.raises(ValueError, match="row 1 has binary data for 'text'"):
+    with pytest.raises(ValueError, match="row 1 has an out-of-range date for 'text'"):
         examples(save(text=FAR_FUTURE), "--text-column text")
     assert {row.id for row in unlabelled(FOR_TEXTS, save(id=FAR_FUTURE)).rows} == {None}
+
+
+@pytest.mark.parametrize(
+    ("times", "cause"),
+    [
+        (FAR_FUTURE, "an out-of-range date"),
+        (FAR_FUTURE.dictionary_encode(), "an out-of-range date"),
+        (pyarrow.array([2**62] * COUNT, pyarrow.timestamp("ms")), "an out-of-range date"),
+        (pyarrow.array([2**63 - 1] * COUNT, pyarrow.timestamp("us", "UTC")), "an out-of-range date"),
+        (ODD_COLUMNS["unknown zone"], "a time in the unknown zone 'Nowhere/Wood'"),
+    ],
+    ids=["date", "category", "timestamp", "infinity with a zone", "unknown zone"],
+)
+def test_a_named_id_that_cannot_be_printed_is_refused_for_its_cause(save, times, cause):
+    with pytest.raises(ValueError, match=f"row 1 has {cause} for 'until'"):
+        read_unlabelled(settings_of(f"--data {save(until=times)}"), FOR_TEXTS, id_column="until")
 
 
 def test_a_second_text_is_suggested_as_a_pair(save):
@@ -97,7 +114,8 @@ def test_an_unused_field_of_a_used_column_changes_nothing(save):
 
 def test_nanoseconds_need_no_pandas():
     class WithoutPandas:
-        cast = pyarrow.scalar(1_700_000_000_123_456_789, pyarrow.timestamp("ns")).cast
+        type = pyarrow.timestamp("ns")
+        cast = pyarrow.scalar(1_700_000_000_123_456_789, type).cast
 
         def as_py(self):
             raise ValueError("Nanosecond resolution temporal type is not safely convertible to microseconds.")

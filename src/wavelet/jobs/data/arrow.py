@@ -19,7 +19,7 @@ from wavelet.jobs.data.image_files import is_image
 from wavelet.jobs.data.image_store import EmbeddedImage, ImageStore
 from wavelet.jobs.data.names import column_names, normalize
 from wavelet.jobs.data.tables import Wanted
-from wavelet.jobs.data.values import UNREAD, Record
+from wavelet.jobs.data.values import UNREAD, Record, UnprintableTime
 
 _ROWS_AT_A_TIME = 64  # so that the size limit is noticed before much more than it has been decompressed
 _CATEGORIES_AT_A_TIME = 2**20  # Each batch of a categorical column comes with a copy of all its categories.
@@ -34,8 +34,9 @@ _CONVERSION_ERRORS = (ValueError, OverflowError, KeyError, NotImplementedError)
 """These are raised for nanoseconds without pandas, invalid UTF-8, years beyond 9999, and unknown time zones."""
 _UNPRINTABLE_DATE = "<value out of range"
 """The start of what pyarrow prints in place of a date or a time whose year is too large."""
+_OUT_OF_RANGE = UnprintableTime.described_as("an out-of-range date")
 _UNCONVERTIBLE = b"?"
-"""Stands for a value that Python cannot hold. Like any binary data, it is refused only if an example needs it."""
+"""Stands for any other value that Python cannot hold, such as invalid UTF-8. It is refused only where it is needed."""
 
 
 class ColumnarReader:
@@ -162,7 +163,7 @@ def _cells(arrays: Iterator[Any]) -> Iterator[Any]:
 
 def _converted(scalar: Any) -> Any:
     """Return a value even if pyarrow cannot convert all of it. A time in nanoseconds then becomes a string."""
-    from pyarrow import ListScalar, StructScalar
+    from pyarrow import DictionaryScalar, ListScalar, StructScalar
 
     with suppress(*_CONVERSION_ERRORS):
         return scalar.as_py()
@@ -171,10 +172,21 @@ def _converted(scalar: Any) -> Any:
             return {name: _converted(field) for name, field in scalar.items()}
         if isinstance(scalar, ListScalar):
             return list(map(_converted, scalar.values))
-        text = scalar.cast("string").as_py()
-        if not text.startswith(_UNPRINTABLE_DATE):
-            return text
+        if isinstance(scalar, DictionaryScalar):
+            return _converted(scalar.value)
+        return _OUT_OF_RANGE if _is_out_of_range(scalar) else scalar.cast("string").as_py()
+    if zone := getattr(scalar.type, "tz", None):
+        return UnprintableTime.described_as(f"a time in the unknown zone {zone!r}")
     return _UNCONVERTIBLE
+
+
+def _is_out_of_range(scalar: Any) -> bool:
+    """Whether a value is a date or a time whose year is too large for pyarrow to print."""
+    from pyarrow import timestamp, types
+
+    if types.is_timestamp(scalar.type):  # With a time zone, pyarrow would print a wrong date instead of saying so.
+        scalar = scalar.cast(timestamp(scalar.type.unit))
+    return bool(types.is_temporal(scalar.type) and scalar.cast("string").as_py().startswith(_UNPRINTABLE_DATE))
 
 
 def _size(value: Any) -> int:

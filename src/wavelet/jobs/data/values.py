@@ -23,6 +23,23 @@ UNREAD = ...
 """Stands for a cell of an unused column, of which only the first rows were read. It counts as blank."""
 
 
+class UnprintableTime(bytes):
+    """Stands for a date or a time that cannot be printed. Like binary data, it is refused only where it is needed.
+
+    Attributes:
+        description: What the file holds, for the message of that refusal.
+    """
+
+    description: str
+
+    @classmethod
+    def described_as(cls, description: str) -> UnprintableTime:
+        """Return a placeholder with this description."""
+        placeholder = cls(b"?")
+        placeholder.description = description
+        return placeholder
+
+
 def columns_of(records: Sequence[Record]) -> list[str]:
     """Return the names of the columns that any record has, in their order."""
     return list(dict.fromkeys(name for _, values in records for name in values))
@@ -78,6 +95,8 @@ def string_at(record: Record, column: str, *, may_be_name: bool = False) -> str:
     place, value = record[0], record[1][column]
     if isinstance(value, list | dict):
         raise ValueError(f"{place} has several values for {column!r}: give one string or number")
+    if isinstance(value, UnprintableTime):
+        raise ValueError(f"{place} has {value.description} for {column!r}: correct it, or store the column as strings")
     if isinstance(value, bytes):
         raise ValueError(f"{place} has binary data for {column!r}: store the column as UTF-8 strings")
     if not may_be_name:
