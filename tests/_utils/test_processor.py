@@ -1,5 +1,6 @@
 """The processor's units for 16 bits, the OpenMP runtime that has the threads of torch, and MKL's choice of kernels."""
 
+import dataclasses
 import os
 import platform
 import subprocess
@@ -9,9 +10,10 @@ from pathlib import Path
 import pytest
 import torch
 
-from tests.support.processors import WITH_AMX, imitate, lowered_precision
+from tests.support.processors import WITH_AMX, WITH_BF16_VECTORS, WITHOUT_BF16, imitate, lowered_precision
 from wavelet._utils._torch import processor
 from wavelet._utils._torch.processor import Bf16Units
+from wavelet.devices.products import selection
 
 
 @pytest.mark.parametrize("machine", ["aarch64", "arm64"])
@@ -52,6 +54,14 @@ def test_the_record_says_whether_torch_rounds_on_this_machine(precision):
         assert cpu.rounding_of_float32("conv") is None
     finally:
         torch.set_float32_matmul_precision("highest")
+
+
+@pytest.mark.parametrize("fields", [WITH_AMX, WITH_BF16_VECTORS, WITHOUT_BF16], ids=["AMX", "vectors", "no units"])
+def test_an_imitated_processor_takes_only_its_vectors_from_this_machine(fields, monkeypatch):
+    assert {field.name for field in dataclasses.fields(processor.Processor)} - fields.keys() == {"vectors"}
+    for vectors in ("DEFAULT", "AVX2", "AVX512"):
+        imitate(monkeypatch, **fields, vectors=vectors)
+        assert not selection.has_faster_kernel()
 
 
 def test_without_onednn_no_setting_rounds_and_nothing_is_compiled(monkeypatch):

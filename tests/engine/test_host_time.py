@@ -18,7 +18,9 @@ from wavelet.tools.bench import host_time
 
 @pytest.mark.parametrize(("name", "for_each_operator"), [(host_time.ENCODER, 17), (host_time.DECODER, 20)])
 def test_a_step_that_skips_makes_few_python_calls(name, for_each_operator, large_models, monkeypatch):
-    imitate(monkeypatch, **WITHOUT_BF16)  # with such units, each linear layer also asks whether to round its rows
+    # With bf16 units, each linear layer also asks whether to round its rows. With a kernel for float32 products, as on
+    # AMD's AVX-512, each step also searches all modules for a large weight.
+    imitate(monkeypatch, **WITHOUT_BF16)
     model, batch = host_time.narrow_model(name)
     with wavelet.Wavelet(model, None, host_time.loss_of, microbatches=1, skip=True) as engine:
         for _ in range(3):
