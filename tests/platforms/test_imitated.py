@@ -22,10 +22,10 @@ from wavelet.batch import cost
 from wavelet.checkpoints import folder, index
 from wavelet.devices import library_cache
 from wavelet.devices.attention.problem import Ranges
+from wavelet.devices.attention.speed import is_faster
 from wavelet.devices.convolutional import algorithms
 from wavelet.devices.convolutional.sliding_windows import SquareWindow
 from wavelet.jobs.data.names import Columns
-from wavelet.optimizations.kernels import attention
 from wavelet.optimizations.kernels.layout.strides import with_usual_strides
 from wavelet.tools.cli import app, diagnoses
 
@@ -166,7 +166,7 @@ def test_no_loop_replaces_a_product_on_apples_matrix_unit(monkeypatch, has_unit)
 
     key = torch.randn(1, 2, 64, 8)
     causal = SimpleNamespace(key=key, attn_mask=None, dropout_p=0.0, is_causal=True, dtype=torch.float32)
-    assert attention._is_faster(causal, Ranges.without_mask(64, 64, is_causal=True)) != has_unit
+    assert is_faster(causal, Ranges.without_mask(64, 64, is_causal=True), is_native=lambda: True) != has_unit
     assert cost.wave_threads(is_on_gpu=False) == (4 if has_unit else 1)
 
 

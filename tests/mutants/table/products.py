@@ -3,6 +3,7 @@
 from ..mutant import Mutant
 
 KERNEL = "optimizations/kernels/products.py"
+CALLS = "devices/products/calls.py"
 FUNCTION = "devices/products/function.py"
 LEFT_TO_TORCH = "tests/optimizations/kernels/test_products.py::test_what_it_would_get_wrong_is_left_to_torch"
 DERIVATIVES = (
@@ -26,14 +27,14 @@ MUTANTS = [
     ),
     Mutant(
         "products-widened-shares-only-equal-copies",
-        "optimizations/kernels/products.py",
+        CALLS,
         " and torch.equal(earlier, rounded)",
         "",
         "tests/optimizations/kernels/test_widened_products.py::test_a_layer_in_a_loop_keeps_one_copy_of_its_weight_until_that_changes",
     ),
     Mutant(
         "products-widened-saves-a-view",
-        "optimizations/kernels/products.py",
+        CALLS,
         "weight.view_as(weight) if call.transposes else weight",
         "weight",
         "tests/optimizations/kernels/test_widened_products.py::test_a_weight_in_16_bits_that_is_assigned_later_gives_torchs_gradient[linear]",
@@ -46,8 +47,8 @@ MUTANTS = [
         "tests/devices/test_products.py::test_a_layer_that_gets_no_gradient_passes_none_on",
     ),
     Mutant("products-second-derivative-by-weight", FUNCTION, "factor = ctx.weight", "pass", DERIVATIVES),
-    Mutant("products-named-arguments", KERNEL, "if kwargs or (", "if (", LEFT_TO_TORCH),
-    Mutant("products-factors", KERNEL, "len(args) != 3", "False", LEFT_TO_TORCH),
+    Mutant("products-named-arguments", CALLS, "if kwargs or (", "if (", LEFT_TO_TORCH),
+    Mutant("products-factors", CALLS, "len(args) != 3", "False", LEFT_TO_TORCH),
     Mutant("products-shapes", KERNEL, " and call.has_layer_shapes()", "", LEFT_TO_TORCH),
     Mutant("products-autocast", KERNEL, ' or torch.is_autocast_enabled("cpu")', "", LEFT_TO_TORCH),
     Mutant("products-dtype", KERNEL, " and tensor.dtype == torch.float32", "", LEFT_TO_TORCH),

@@ -34,10 +34,10 @@ from wavelet.devices import allocator
 from wavelet.devices.attention.function import Settings
 from wavelet.devices.attention.native import native_attention
 from wavelet.devices.attention.problem import Ranges
+from wavelet.devices.dropout import Mask
 from wavelet.model.graph import Graph
 from wavelet.optimizations.kernels import attention
 from wavelet.optimizations.kernels.attention import FastAttention
-from wavelet.optimizations.kernels.dropout import Mask
 from wavelet.optimizations.ledger import Ledger
 from wavelet.safety.checks.stand_ins import StandIns
 from wavelet.tools.cli import diagnoses
@@ -500,7 +500,7 @@ def test_a_mask_that_is_written_after_the_call_costs_only_the_kernel():
     ],
 )
 def test_on_intel_a_long_causal_text_with_large_heads_is_left_to_torch(tokens, size, vendor, is_ours, monkeypatch):
-    imitate(monkeypatch, mkl_vendor=vendor)
+    imitate(monkeypatch, mkl_vendor=vendor, has_apple_unit=False)
     tensors = 3 * [torch.randn(1, 1, tokens, size)]
     output = new_kernel().attend(tensors, {"is_causal": True}, None, None, is_bounded=False)
     assert (output is not None) == is_ours

@@ -14,7 +14,8 @@ import wavelet
 from tests.support.padding import padding_of
 from tests.support.switches import switched
 from tests.support.texts import WORDS, Text, assert_plain, logits, texts
-from wavelet.optimizations.kernels.dropout import Mask, attention
+from wavelet.devices.dropout import Mask
+from wavelet.optimizations.kernels.dropout import attention
 from wavelet.optimizations.skipping import heads
 
 from .test_skipping import WHOLE

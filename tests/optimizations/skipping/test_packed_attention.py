@@ -14,8 +14,8 @@ from tests.support.texts import WORDS, assert_close, assert_plain, gradients, lo
 from tests.support.texts import texts as any_texts
 from wavelet.batch.layouts import Layout
 from wavelet.decisions.refusal import Feature
+from wavelet.devices.dropout import Mask
 from wavelet.optimizations.kernels.attention import FastAttention
-from wavelet.optimizations.kernels.dropout import Mask
 from wavelet.optimizations.ledger import Ledger
 from wavelet.optimizations.skipping.rows import TokenRows
 

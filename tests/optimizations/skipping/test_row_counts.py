@@ -83,7 +83,7 @@ def rows_in_batches(run, batches):
     return set(rows)
 
 
-@pytest.mark.parametrize(("steps", "permitted"), [("_FINE", PERMITTED), ("_COARSE", PERMITTED_IN_BUDGET)])
+@pytest.mark.parametrize(("steps", "permitted"), [("FINE", PERMITTED), ("_COARSE", PERMITTED_IN_BUDGET)])
 def test_each_count_gets_the_next_permitted_one(steps, permitted):
     steps = getattr(row_counts, steps)
     for count in range(1, 2049):

@@ -25,7 +25,8 @@ from tests.support.texts import (
     pooled,
     texts,
 )
-from wavelet.optimizations.kernels.dropout import Mask, attention
+from wavelet.devices.dropout import Mask
+from wavelet.optimizations.kernels.dropout import attention
 
 WHOLE = {"microbatches": 1, "skip": True}
 

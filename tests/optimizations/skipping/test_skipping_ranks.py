@@ -14,8 +14,8 @@ from tests.optimizations.microbatches.test_same_gradient import contrastive
 from tests.support.models import assert_same
 from tests.support.texts import WORDS, Text, assert_close, classify, logits, schedule_as_large, texts
 from tests.support.torch_versions import fully_shard
+from wavelet.devices.dropout import Mask
 from wavelet.exchange import AllReduce, LocalSGD
-from wavelet.optimizations.kernels.dropout import Mask
 
 from .test_features import Encoder, masked_loss, series
 from .test_skipping import Products, labelled

@@ -13,6 +13,7 @@ from torch import Tensor
 from torch.autograd.graph import increment_version
 
 from wavelet._utils._torch import processor
+from wavelet._utils._torch.copy_on_write import address_of
 from wavelet.devices.building import LoadedKernel, load_kernel, load_or_warn
 
 _SOURCE = Path(__file__).with_name("products.cpp")
@@ -79,8 +80,8 @@ def run_product(
     assert left.size(1) == len(right), "the kernel would read beyond the matrices"
     left, call.is_left_transposed = _without_gaps(left)
     right, call.is_right_transposed = _without_gaps(right)
-    call.left, call.right, call.result = left.data_ptr(), right.data_ptr(), result.data_ptr()
-    call.addend = None if addend is None else addend.data_ptr()
+    call.left, call.right, call.result = address_of(left), address_of(right), result.data_ptr()
+    call.addend = None if addend is None else address_of(addend)
     call.rows, call.depth = left.shape
     call.columns = right.size(1)
     call.num_threads, call.run_on_threads = torch.get_num_threads(), kernel.run_on_threads

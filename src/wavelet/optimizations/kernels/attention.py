@@ -21,7 +21,6 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from wavelet._utils._torch import processor
 from wavelet._utils._torch.interception import apply_own
 from wavelet._utils._torch.tensors import version_of, watch_for_writes, without_dispatch_modes
 from wavelet.batch import cost
@@ -31,30 +30,14 @@ from wavelet.devices.attention.function import Arguments, RangedAttention, Setti
 from wavelet.devices.attention.native import native_attention
 from wavelet.devices.attention.portable import PortableAttention
 from wavelet.devices.attention.problem import Dropout, PackedRows, Ranges
+from wavelet.devices.attention.speed import is_faster, is_large
+from wavelet.devices.dropout import Mask
 from wavelet.devices.gradients import has_nonzero
-from wavelet.optimizations.kernels.dropout import Mask
 from wavelet.optimizations.kernels.interface import Handler, Kernel
 from wavelet.optimizations.kernels.reasons import NOT_COMPILED
 from wavelet.optimizations.ledger import DROPOUT, PACKED_ATTENTION, Ledger
 from wavelet.safety.checks.stand_ins import write_stand_ins
 
-_MIN_QUERIES = 8
-"""The kernel computes a vector of queries at a time, so with fewer most of its work would be in vain."""
-_MIN_PORTABLE_WORK = 3
-"""The least work of one sample, in `cost.MIN_WORK`, for the portable kernel, which calls torch's operators for each
-sample."""
-_MAX_SHARE_IF_SLOWER = 0.35
-"""The largest share of computed scores at which our kernel gains, where torch's is about twice as fast per score.
-That holds against our portable kernel, and may hold on a processor with 16-bit products."""
-_MAX_SHARE_BESIDE_MATRIX_UNIT = 0.15
-"""The largest share where torch multiplies on Apple's matrix unit, which is up to five times as fast as four cores."""
-_MAX_SHARE_WITH_MASK = 0.6
-"""The largest share where our kernel must read a mask or a bias, at up to 1.6 times torch's time per score."""
-_LARGE_HEAD, _MANY_KEY_NUMBERS = 128, 2**19
-"""From this head size and this many key elements per head, torch's causal kernel is 1.06 to 1.3 times as fast on
-Intel."""
-_WORK_PER_SCORE_AND_FEATURE = 4
-"""A forward has two products, each with a multiplication and an addition."""
 _TOO_SMALL = Refusal(Code.TOO_LITTLE_TO_SKIP, "the attention is too small to pay for its host time")
 _NOT_FASTER = Refusal(
     Code.TOO_LITTLE_TO_SKIP, "no call of scaled_dot_product_attention would have been faster than torch's"
@@ -136,7 +119,7 @@ class FastAttention(Kernel):
         skipping = _layout_to_skip(call, layout, has_shadows=not self._ledger.purpose.has_gradient)
         if skipping is not None:
             ranges = ranges.only_for(skipping.real.view(skipping.grid).numpy())
-        if not is_bounded and not _is_faster(call, ranges):
+        if not is_bounded and not is_faster(call, ranges, is_native=_is_native):
             self._decline(_NOT_FASTER)
             return None
         if ranges.is_exact and not is_bounded:  # a budget must count the mask, which a later batch may need to keep
@@ -168,7 +151,7 @@ class FastAttention(Kernel):
             return None
         mask, mask_ranges = self._mask_and_ranges(call)
         _, _, ranges, mean_size = self._packed_ranges(mask_ranges, layouts)
-        if ranges is None or not _is_faster(call, ranges, mean_size):
+        if ranges is None or not is_faster(call, ranges, mean_size, is_native=_is_native):
             return None
         tensors = packed_rows()
         if not are_readable(tensors):
@@ -192,10 +175,10 @@ class FastAttention(Kernel):
             return False
         if self._ledger.has_shadows([call.attn_mask]):  # the ranges would follow from made-up values
             return False
-        is_large = is_bounded or _is_large(call, is_trial=self._ledger.is_trial)
-        if not is_large:
+        pays = is_bounded or is_large(call, cost.MIN_WORK, is_native=_is_native, is_trial=self._ledger.is_trial)
+        if not pays:
             self._decline(_TOO_SMALL)
-        return is_large
+        return pays
 
     def _decline(self, reason: Refusal) -> None:
         self._ledger.decline(self.feature, reason)
@@ -291,38 +274,9 @@ def _layout_to_skip(call: Arguments, layout: Layout | None, *, has_shadows: bool
     return layout if has_gradient or has_shadows else None
 
 
+def _is_native() -> bool:
+    return native_attention() is not None
+
+
 def _in_four_dimensions(mask: Tensor) -> Tensor:
     return mask if mask.dim() == 4 else mask[(None,) * (4 - mask.dim())]
-
-
-def _is_large(call: Arguments, *, is_trial: bool) -> bool:
-    """Whether the call's work pays for the Python code around it. A check's few samples stand for a whole batch."""
-    num_samples, num_heads, num_queries, size = call.query.shape
-    work_per_sample = _WORK_PER_SCORE_AND_FEATURE * num_heads * num_queries * call.key.size(2) * size
-    if num_queries < _MIN_QUERIES or (num_samples * work_per_sample < cost.MIN_WORK and not is_trial):
-        return False
-    return native_attention() is not None or work_per_sample >= _MIN_PORTABLE_WORK * cost.MIN_WORK
-
-
-def _is_faster(call: Arguments, ranges: Ranges, mean_size: float | None = None) -> bool:
-    """Whether torch is expected to take longer. A caller that knows the ``mean_size`` of the ranges may give it."""
-    has_learned_bias = call.attn_mask is not None and call.attn_mask.requires_grad
-    if call.dropout_p or has_learned_bias:  # torch has no kernel for these, and keeps all scores
-        return True
-    share = (mean_size or ranges.mean_size()) / call.key.size(2)
-    if processor.current().has_apple_unit:
-        return share <= _MAX_SHARE_BESIDE_MATRIX_UNIT
-    has_faster_products = processor.current().product_speed(call.dtype) > 1
-    if native_attention() is None or has_faster_products or _suits_blocks_of_mkl(call):
-        return share <= _MAX_SHARE_IF_SLOWER
-    if not ranges.is_exact:
-        return share <= _MAX_SHARE_WITH_MASK
-    # Torch keeps a copy of a mask in floats for each call. Without one, its kernel is as good if nothing is left out.
-    return call.attn_mask is not None or share < 1
-
-
-def _suits_blocks_of_mkl(call: Arguments) -> bool:
-    """Whether the call is mostly large products, for which torch has a library that is tuned for this processor."""
-    _, _, num_keys, size = call.key.shape
-    is_large = size >= _LARGE_HEAD and num_keys * size >= _MANY_KEY_NUMBERS
-    return call.is_causal and is_large and processor.current().mkl_vendor == "GenuineIntel"

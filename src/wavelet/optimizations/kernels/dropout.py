@@ -1,63 +1,16 @@
-"""Faster dropout for the CPU, where torch draws a double for each element on one thread and keeps the mask as floats.
-
-A mask here follows from one seed, which torch's generator gives, so it can be drawn later and is the same each time.
-"""
+"""Attention in torch's operators with the fast dropout, for the calls that the attention kernel does not take."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
-import numpy
 import torch
 from torch import Tensor
 
 from wavelet._utils._torch.tensors import safe_softmax
-
-_MAX_RATE_ERROR = 1e-3
-"""The relative error in the rate up to which 16 bits for each element are enough. 32 bits take twice the drawing."""
-_NUM_SEEDS = 2**62
-"""Seeds are below this, which fits torch's signed 64-bit integers."""
-_WORD_BYTES = 8
-"""The size of the raw numbers that NumPy's generator draws."""
-
-
-class Mask(NamedTuple):
-    """The mask of one call of dropout."""
-
-    rate: float
-    seed: int
-
-    @classmethod
-    def draw(cls, rate: float) -> Mask:
-        """Draw the seed of a new mask, which advances torch's generator by one number."""
-        return cls(rate, int(torch.randint(_NUM_SEEDS, (), device="cpu")))
-
-    def apply(self, values: Tensor, num_rows: int | None = None, rows: Tensor | None = None) -> Tensor:
-        """Zero the dropped elements of ``values``, and scale up the others.
-
-        If ``values`` holds only ``rows`` of a tensor with ``num_rows`` rows, the whole mask is drawn and those rows are
-        selected from it. So a row's mask does not depend on which others are computed.
-        """
-        shape = values.shape if num_rows is None else (num_rows, *values.shape[1:])
-        count = math.prod(shape)
-        # Each element gets a random integer below `num_levels`, and is dropped if that is among the lowest ones.
-        dtype = self._integer_dtype()
-        num_levels = 256**dtype.itemsize
-        num_dropped = min(num_levels - 1, round(self.rate * num_levels))  # one stays, or the scale would be infinite
-        raw_bits = numpy.random.SFC64(self.seed).random_raw(count * dtype.itemsize // _WORD_BYTES + 1)
-        # The CPU multiplies by bytes faster than by booleans.
-        kept = torch.from_numpy(raw_bits.view(dtype)[:count] >= num_dropped).view(torch.uint8).view(shape)
-        masked = values * (kept if rows is None else kept[rows])
-        # The scale follows the rounded rate, so that the mean stays the same.
-        return masked.mul_(num_levels / (num_levels - num_dropped))
-
-    def _integer_dtype(self) -> numpy.dtype[Any]:
-        """Return the smallest integers that express both the rate and its complement closely enough."""
-        error_in_16_bits = abs(round(self.rate * 2**16) / 2**16 - self.rate)
-        is_close = error_in_16_bits <= _MAX_RATE_ERROR * min(self.rate, 1 - self.rate)
-        return numpy.dtype(numpy.uint16 if is_close else numpy.uint32)
+from wavelet.devices.dropout import Mask
 
 
 def attention(

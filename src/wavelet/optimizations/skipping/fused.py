@@ -20,12 +20,13 @@ from torch import Tensor, nn
 from wavelet._utils._torch.tensors import wrapper_of
 from wavelet.decisions.faults import is_own_fault
 from wavelet.decisions.refusal import Code, Refused
+from wavelet.devices.products.row_counts import extended
 from wavelet.model.writes import as_tuple
 from wavelet.optimizations.ledger import FUSED_HEADS, Ledger
 from wavelet.optimizations.skipping.deferred import METADATA, Lazy
 from wavelet.optimizations.skipping.heads import MIN_ROWS, has_too_few_rows
 from wavelet.optimizations.skipping.postponed import CallContext
-from wavelet.optimizations.skipping.row_counts import extended, num_rows_for
+from wavelet.optimizations.skipping.row_counts import num_rows_for
 
 
 class FusedCall:

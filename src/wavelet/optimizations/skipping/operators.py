@@ -36,6 +36,7 @@ from wavelet._utils.blame import delegate
 from wavelet.batch.layouts import Layout, Padding
 from wavelet.decisions.refusal import Code, Refusal
 from wavelet.devices.host import send
+from wavelet.devices.products.row_counts import are_rounded
 from wavelet.devices.quantized import has_packed_weight, is_of_quantized_module
 from wavelet.model.writes import is_write
 from wavelet.optimizations.awaited import MAY_WRITE
@@ -73,7 +74,7 @@ from wavelet.optimizations.skipping.placement import placement_of_rows
 from wavelet.optimizations.skipping.postponed import Postponed
 from wavelet.optimizations.skipping.prefixes import treats_alike
 from wavelet.optimizations.skipping.reads import COUNTS, RANKINGS, PaddingReads, Rankings
-from wavelet.optimizations.skipping.row_counts import are_rounded, on_rounded_rows
+from wavelet.optimizations.skipping.row_counts import on_rounded_rows
 from wavelet.optimizations.skipping.rows import ComputedRows, TokenRows
 from wavelet.optimizations.skipping.token_wise import TokenWise
 from wavelet.optimizations.skipping.uses import PaddingUses

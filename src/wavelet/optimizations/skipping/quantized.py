@@ -17,8 +17,9 @@ from torch import Tensor
 
 from wavelet._utils._torch.interception import without_modes
 from wavelet.decisions.refusal import Code, Refused
+from wavelet.devices.products.row_counts import extended
 from wavelet.optimizations.ledger import QUANTIZED, Ledger
-from wavelet.optimizations.skipping.row_counts import extended, num_rows_for
+from wavelet.optimizations.skipping.row_counts import num_rows_for
 from wavelet.optimizations.skipping.rows import ComputedRows, TokenRows
 
 

@@ -17,7 +17,7 @@ from torch.nn import functional as F
 
 from wavelet._utils._torch.tensors import version_of
 from wavelet.batch.layouts import Layout
-from wavelet.optimizations.kernels.dropout import Mask
+from wavelet.devices.dropout import Mask
 from wavelet.optimizations.ledger import DROPOUT, Ledger
 from wavelet.optimizations.skipping.arguments import (
     ADDITIONS,

@@ -1,0 +1,32 @@
+"""Clones that share their memory until either side is written, and addresses that do not cause that copy."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+
+def address_of(tensor: Tensor) -> int:
+    """Return the address of a tensor's first element, for reading. ``data_ptr()`` would copy memory that is shared."""
+    return int(torch._C._data_address(tensor) + tensor.storage_offset() * tensor.element_size())  # type: ignore[attr-defined]
+
+
+def num_other_users(tensor: Tensor) -> int:
+    """Return how many other tensors share a tensor's storage. The base of a view does not count."""
+    storage = tensor.untyped_storage()
+    num_own_users = 2 if tensor._base is None else 3  # the Python object of the storage counts too
+    return torch._C._storage_Use_Count(storage._cdata) - num_own_users
+
+
+def lazy_clone(tensor: Tensor) -> Tensor | None:
+    """Return a clone that is copied only when either side is written; None if a write might go unnoticed.
+
+    Torch notices a write when someone asks for a pointer. So memory that NumPy, DLPack, a mapped file or another
+    process may already point to is unsuitable. Once it is marked as copy-on-write, no such pointer has been taken.
+    """
+    if not torch._C._is_cow_tensor(tensor):  # type: ignore[attr-defined]
+        storage = tensor.untyped_storage()
+        is_shared_with_processes = tensor.is_cpu and storage.is_shared()
+        if not storage.resizable() or is_shared_with_processes or num_other_users(tensor):
+            return None
+    return tensor._lazy_clone()
