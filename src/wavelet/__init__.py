@@ -1,8 +1,9 @@
 """Train a PyTorch model faster and in less memory, with the gradient of your plain loop.
 
-`Wavelet` is the public engine. Each package imports only from those that follow it in this order: `tools`,
-`integrations`, `planning`, `jobs`, `checkpoints`, `engine`, `optimizations`, `safety`, `waves`, `batch`, `model`,
-`decisions`, `exchange`, `devices` and `_utils`. Read `engine/wavelet.py` first.
+`optimize` speeds up a model in any loop, and `Wavelet` is the public engine. Each package imports only from those that
+follow it in this order: `tools`, `integrations`, `planning`, `jobs`, `checkpoints`, `engine`, `optimizations`,
+`safety`, `waves`, `tape`, `batch`, `model`, `decisions`, `exchange`, `devices` and `_utils`.
+Read `engine/wavelet.py` first.
 """
 
 from __future__ import annotations
@@ -36,6 +37,9 @@ if TYPE_CHECKING:
     from wavelet.jobs.balanced import BalancedBatches
     from wavelet.jobs.job import Job
     from wavelet.jobs.position import LoaderPosition
+    from wavelet.tape.errors import AuditError, LazyTensorError
+    from wavelet.tape.optimize import optimize, savings, unoptimize
+    from wavelet.tape.savings import Savings
     from wavelet.waves.memory.plan import BudgetError, Plan
     from wavelet.waves.memory.plan import make_plan as plan
     from wavelet.waves.memory.profile import Profile
@@ -44,6 +48,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "AllocatorWarning",
+    "AuditError",
     "BalancedBatches",
     "BudgetError",
     "BudgetWarning",
@@ -56,12 +61,14 @@ __all__ = [
     "ExchangeWarning",
     "Job",
     "KernelWarning",
+    "LazyTensorError",
     "LoaderPosition",
     "LostBatchError",
     "NoProgressError",
     "OptionWarning",
     "Plan",
     "Profile",
+    "Savings",
     "Schedule",
     "ScheduleWarning",
     "Step",
@@ -70,15 +77,19 @@ __all__ = [
     "WaveletWarning",
     "__version__",
     "exchange",
+    "optimize",
     "patch",
     "plan",
     "profile",
+    "savings",
     "testing",
+    "unoptimize",
 ]
 
 _moved.install()
 export_lazily(
     __name__,
+    AuditError="tape.errors:AuditError",
     BalancedBatches="jobs.balanced:BalancedBatches",
     BudgetError="waves.memory.plan:BudgetError",
     CheckpointError="checkpoints:CheckpointError",
@@ -86,17 +97,22 @@ export_lazily(
     Evaluator="engine:Evaluator",
     ExchangeError="exchange:ExchangeError",
     Job="jobs.job:Job",
+    LazyTensorError="tape.errors:LazyTensorError",
     LoaderPosition="jobs.position:LoaderPosition",
     LostBatchError="engine.common.step:LostBatchError",
     NoProgressError="waves.turns:NoProgressError",
     Plan="waves.memory.plan:Plan",
     Profile="waves.memory.profile:Profile",
+    Savings="tape.savings:Savings",
     Schedule="waves.schedules:Schedule",
     Step="engine.common.step:Step",
     Wavelet="engine:Wavelet",
     load_ipython_extension="integrations.launcher.patch:load_ipython_extension",
+    optimize="tape.optimize:optimize",
     patch="integrations.launcher.patch:patch",
     plan="waves.memory.plan:make_plan",
     profile="engine.measure:profile",
+    savings="tape.optimize:savings",
     unload_ipython_extension="integrations.launcher.patch:unload_ipython_extension",
+    unoptimize="tape.optimize:unoptimize",
 )

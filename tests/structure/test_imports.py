@@ -17,7 +17,7 @@ from tests.support.texts import Text, next_token, texts
 
 SOURCE = Path(__file__).parents[2] / "src"
 LAYERS = {
-    "": "_utils devices exchange decisions model batch waves safety optimizations engine "
+    "": "_utils devices exchange decisions model batch tape waves safety optimizations engine "
     "checkpoints jobs planning integrations tools",
     "safety": "state checks",
     "optimizations": "shadows kernels microbatches skipping",

@@ -50,7 +50,10 @@ _PASS_CALLS_ON = frozenset(
     )
 )
 """Torch's files that lie between a caller and a function mode."""
-ENGINE_PACKAGES = ("engine", "optimizations", "safety", "waves", "batch", "model", "decisions", "devices", "_utils")
+ENGINE_PACKAGES = (
+    *("engine", "optimizations", "safety", "waves", "tape"),
+    *("batch", "model", "decisions", "devices", "_utils"),
+)
 """The packages whose code runs inside a forward on Wavelet's behalf, so that its frames are not the user's."""
 _OWN_FOLDERS = tuple(str(Path(__file__).parents[1] / name) for name in ENGINE_PACKAGES)
 _LIBRARY_FOLDERS = str(_TORCH.parent), str(Path(__file__).parents[1])

@@ -116,6 +116,11 @@ def is_in_backward() -> bool:
     return torch._C._current_graph_task_id() != -1
 
 
+def current_backward() -> int:
+    """Return a number that identifies the backward which this thread is running."""
+    return torch._C._current_graph_task_id()
+
+
 def gradient_hooks(tensor: Tensor) -> list[Any]:
     """Return the hooks that ``register_hook`` has added."""
     return list((tensor._backward_hooks or {}).values())

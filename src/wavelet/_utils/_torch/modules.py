@@ -128,3 +128,11 @@ def without_backward_hooks(modules: Iterable[nn.Module]) -> Iterator[None]:
                 stack.callback(table.update, dict(table))
                 table.clear()
         yield
+
+
+def has_any_hooks(module: nn.Module) -> bool:
+    """Whether a call of this module alone runs a hook, of its own or of all modules."""
+    every = nn.modules.module
+    tables = module._forward_pre_hooks, module._forward_hooks, module._backward_pre_hooks, module._backward_hooks
+    global_tables = every._global_forward_pre_hooks, every._global_forward_hooks
+    return any((*tables, *global_tables, every._global_backward_pre_hooks, every._global_backward_hooks))

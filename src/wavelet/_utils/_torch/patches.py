@@ -29,7 +29,7 @@ class Patch:
     def __init__(self, name: str, install: Callable[[ExitStack], None]) -> None:
         PATCHES[name] = self
         self._install = install
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # the garbage collector may end a user's context at any point
         self._num_users = 0
         self._undo = ExitStack()
 
@@ -97,8 +97,8 @@ def wrap_attribute(stack: ExitStack, owner: Any, name: str, wrap: Callable[[Any]
     stack.callback(setattr, owner, name, original)
 
 
-def lend_attribute(stack: ExitStack, owner: type, name: str, value: Any) -> None:
-    """Give a class an attribute, which it need not have had, until ``stack`` closes.
+def lend_attribute(stack: ExitStack, owner: Any, name: str, value: Any) -> None:
+    """Give a class or a module an attribute, which it need not have had, until ``stack`` closes.
 
     This is for a patch that may end inside other code's replacement of the same attribute. That replacement then stays,
     and its owner may bring ``value`` back, which must do no harm.

@@ -1,0 +1,101 @@
+"""Code that takes tensors past ``__torch_function__``: custom autograd functions, TorchScript and DDP's search."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from torch import Tensor
+
+from wavelet._utils._torch.autograd import SelfContainedFunction
+from wavelet._utils._torch.boundaries import tensors_for_ddp, tree_flatten, tree_unflatten
+from wavelet._utils._torch.interception import apply_own
+from wavelet.tape.call import OperatorCall
+from wavelet.tape.dispatch import run_lazily
+from wavelet.tape.forward import here
+from wavelet.tape.mode import inside, without_mode
+from wavelet.tape.parts import KnownPart, Marked, Packed
+from wavelet.tape.rulebook import LIBRARY_RULES, library_name, rule
+from wavelet.tape.rules.layers import begin_packing
+from wavelet.tape.strides import without_gaps
+from wavelet.tape.substitute import Substitute, substitutes_in, unwrapped
+from wavelet.tape.tensor import LazyTensor
+
+
+def apply_function(apply: Any, function: type, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """Apply a custom autograd function, by a rule or to ordinary tensors, as `Interceptors.function`."""
+    run = partial(_apply_outside_forward, apply)
+    forward = here.forward
+    has_substitutes = next(substitutes_in((args, kwargs)), None) is not None
+    if forward is None and not has_substitutes:
+        return run(*args, **kwargs)
+    with without_mode():
+        if has_substitutes:
+            return run_lazily(run, args, kwargs, function)
+        rules = LIBRARY_RULES.get(library_name(function))
+        if forward is not None and rules is not None and len(args) > 1:
+            if (result := begin_packing(forward, run, args, kwargs, rules, args[1])) is not None:
+                return result
+        return run(*args, **kwargs)
+
+
+def _apply_outside_forward(apply: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """The function's backward may repeat code of its forward, which must then get the same dropout masks."""
+    with inside(None, is_idle=False, is_in_function=True):
+        return apply(*args, **kwargs)
+
+
+def call_script(script: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """Call TorchScript with ordinary tensors, as `Interceptors.script`."""
+    with inside(None):
+        args, kwargs = unwrapped(args, kwargs, "TorchScript")
+        return script(*args, **kwargs)
+
+
+def pass_through_ddp(finish: Callable[[Any], Any], output: Any) -> Any:
+    """Let DDP see the graphs of lazy outputs without a replay, as `Interceptors.ddp_output`.
+
+    DDP searches the graph behind each output, and then puts a node of its own there, which the backward must reach.
+    It gets an empty *anchor* in the place of each lazy tensor, which then depends on what DDP makes of that anchor.
+    """
+    leaves, structure = tree_flatten(output)
+    found = {id(tensor): tensor for tensor in (*leaves, *tensors_for_ddp(output)) if isinstance(tensor, Substitute)}
+    if not found:
+        return finish(output)
+    lazies = {key: tensor for key, tensor in found.items() if type(tensor) is LazyTensor and tensor.cell.value is None}
+    anchors = {key: tensor.part.like.flatten()[:0] for key, tensor in lazies.items()}
+    anchors |= {key: tensor.plain("DistributedDataParallel") for key, tensor in found.items() if key not in lazies}
+    passed, _ = finish(([anchors.get(id(leaf), leaf) for leaf in leaves], list(anchors.values())))
+    for place, leaf in enumerate(leaves):
+        if id(leaf) in lazies:
+            passed[place] = run_lazily(tied, (leaf, passed[place]), {}, tied) if leaf.requires_grad else leaf
+    return tree_unflatten(passed, structure)
+
+
+class Tie(SelfContainedFunction):
+    """Copies a tensor, and makes the copy's backward reach an anchor, which gets no gradient."""
+
+    @staticmethod
+    def forward(ctx: Any, values: Tensor, anchor: Tensor) -> Tensor:
+        ctx.set_materialize_grads(False)
+        return values.clone()
+
+    @staticmethod
+    def backward(ctx: Any, gradient: Tensor | None) -> tuple[Tensor | None, None]:
+        return gradient, None
+
+
+def tied(values: Tensor, anchor: Tensor) -> Tensor:
+    """Apply `Tie`."""
+    return apply_own(Tie, values, anchor)
+
+
+@rule("", tied)
+def tie(call: OperatorCall, input: LazyTensor, anchor: Tensor) -> KnownPart:
+    """Tie what is known."""
+    part = input.part
+    strides = without_gaps(part.shape, part.strides)
+    if isinstance(part, Packed):
+        return part.with_rows(call.rows(lambda _, rows, anchor: tied(rows, anchor), part.rows, anchor), strides)
+    return Marked(tied(part.values, anchor), part.unknown, part.tokens, strides)

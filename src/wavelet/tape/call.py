@@ -1,0 +1,211 @@
+"""One call of an operator on lazy tensors: what its rules may ask, and how their answer goes on the tape."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from wavelet._utils._torch.ambient import Ambient
+from wavelet._utils._torch.autograd import StopRecomputationError
+from wavelet.tape.errors import AuditError, LazyTensorError
+from wavelet.tape.forward import ForwardPass, here
+from wavelet.tape.held import HeldTensor
+from wavelet.tape.parts import KnownPart, Marked, Packed
+from wavelet.tape.rows import Compute, LazyRows
+from wavelet.tape.shadows import audit_entry
+from wavelet.tape.strides import CONTIGUOUS, Strides, has_usual_order, laid_out, strides_of, without_gaps
+from wavelet.tape.tape import Cell, Tape, TapeEntry
+from wavelet.tape.tensor import LazyTensor
+
+_CONSTANTS = frozenset(
+    {
+        int,
+        float,
+        bool,
+        str,
+        type(None),
+        type(...),
+        torch.dtype,
+        torch.device,
+        torch.Size,
+        torch.memory_format,
+        torch.layout,
+    }
+)
+"""The types of the arguments that cannot change before a replay."""
+
+
+class OperatorCall:
+    """One call of an operator on lazy tensors, as its rules see it.
+
+    Attributes:
+        func, args, kwargs: The call.
+        lazies: The lazy tensors among the arguments.
+        is_usual: Whether all other arguments are ordinary dense tensors, or cannot change.
+        tape: The tape that gets the call.
+    """
+
+    __slots__ = "_base", "_held", "_replay", "args", "func", "is_usual", "kwargs", "lazies", "tape"
+
+    def __init__(self, func: Any, args: tuple[Any, ...], kwargs: dict[str, Any], tape: Tape) -> None:
+        self.func, self.args, self.kwargs = func, args, kwargs
+        self.lazies: list[LazyTensor] = []
+        self.is_usual = kwargs.get("out") is None
+        self._examine(args)
+        if kwargs:
+            self._examine(kwargs.values())
+        self.tape = tape.current()
+        self._held: dict[int, HeldTensor] = {}
+        self._base: LazyTensor | None = None
+        self._replay: tuple[Any, tuple[Any, ...], dict[str, Any]] | None = None
+
+    @property
+    def name(self) -> str:
+        """The operator's name, without the underscores of a Python operator."""
+        return str(self.func.__name__).strip("_")
+
+    @property
+    def forward(self) -> ForwardPass:
+        """The forward whose options and counts apply: the running one, or else the one that has made the operands."""
+        return here.forward or self.tape.forward
+
+    @property
+    def has_settled_operand(self) -> bool:
+        """Whether a lazy argument has its true value already."""
+        return any([lazy.cell.value is not None for lazy in self.lazies])
+
+    def elementwise_strides(self, shape: Sequence[int]) -> Strides:
+        """Return the strides of an elementwise result of this shape. Torch takes their order from the first operand."""
+        tensors = [value for value in (*self.args, *self.kwargs.values()) if isinstance(value, Tensor)]
+        geometries = [_geometry_of(tensor) for tensor in tensors]
+        if all([has_usual_order(*geometry) for geometry in geometries]):
+            return CONTIGUOUS
+        first_shape, first_strides = geometries[0]
+        return without_gaps(shape, first_strides) if first_shape == shape else None
+
+    def strides_of_copy(self) -> Strides:
+        """Return the strides of a new tensor whose layout may follow the lazy operands' in ways that are not modelled."""
+        return CONTIGUOUS if all([has_usual_order(*_geometry_of(lazy)) for lazy in self.lazies]) else None
+
+    def hold(self, tensor: Tensor) -> HeldTensor:
+        """Keep an ordinary operand as it is now."""
+        if id(tensor) not in self._held:
+            self._held[id(tensor)] = self.tape.hold(tensor)
+        return self._held[id(tensor)]
+
+    def rows(self, compute: Compute, *operands: Any, waits: bool = False, role: Any = None) -> LazyRows:
+        """Apply ``compute`` to some rows and other operands, now or when its rows are needed."""
+        return LazyRows.of(compute, operands, self.hold, waits=waits, role=role)
+
+    def may_alias(self, base: LazyTensor) -> None:
+        """Declare that torch's result may share its memory with an operand."""
+        self._base = base
+
+    def replay_as(self, func: Any, *args: Any, **kwargs: Any) -> None:
+        """Put another call on the tape, which gives the same result whenever it runs."""
+        self._replay = func, args, kwargs
+
+    def answer(self, rules: Iterable[Callable[..., Any]]) -> Any:
+        """Return the answer of the first rule that is sure, or None."""
+        for candidate in rules:
+            try:
+                answer = candidate(self, *self.args, **self.kwargs)
+            except (StopRecomputationError, LazyTensorError, AuditError):
+                raise
+            except Exception:  # torch takes the call, and raises its own error if the call is invalid
+                answer = None
+            if self.has_settled_operand:  # another thread has replayed the tape
+                return None
+            if answer is not None:
+                return answer
+            self._base = self._replay = None
+        return None
+
+    def result(self, answer: Any) -> Any:
+        """Turn a rule's answer into tensors, and put the call on the tape if one of them is lazy."""
+        if type(answer) is Packed or type(answer) is Marked:
+            result = self._tensor_for(answer)
+            results: Sequence[Any] = (result,)
+        elif isinstance(answer, (tuple, list)):
+            results = [self._tensor_for(item) if isinstance(item, (Packed, Marked)) else item for item in answer]
+            result = type(answer)(results)
+            if self._base is not None and self._base.aliases is not None:
+                self._base.aliases.may_be_written = False
+        else:
+            if self.tape.is_audited and type(answer) is Tensor:
+                audit_entry(self.func, self._entry([None]), [answer])
+            return answer
+        self._record(results)
+        return result
+
+    def write(self, part: KnownPart, computed_by: OperatorCall) -> None:
+        """Give the first argument a new value, which another call has computed, and put this call on the tape."""
+        self._replay, self._held = computed_by._replay, computed_by._held
+        cell = Cell()
+        entry = self._entry([cell])
+        self.args[0].become(part, self.tape, cell)
+        self._append(entry, self.args[:1])
+
+    def _examine(self, values: Iterable[Any]) -> None:
+        for value in values:
+            kind = type(value)
+            if kind in _CONSTANTS:
+                continue
+            if kind is LazyTensor:
+                self.lazies.append(value)
+            elif kind is Tensor or kind is nn.Parameter:
+                if value.layout is not torch.strided or value.is_nested:
+                    self.is_usual = False
+            elif kind is tuple or kind is list:
+                self._examine(value)
+            elif kind is not slice or not {type(value.start), type(value.stop), type(value.step)} <= _CONSTANTS:
+                self.is_usual = False
+
+    def _tensor_for(self, part: KnownPart) -> Tensor:
+        if type(part) is Marked and part.is_known and not part.stays_lazy:
+            is_new_tensor = self._base is None and part.strides is not None
+            if is_new_tensor:
+                return laid_out(part.values, part.strides)
+        lazy = LazyTensor.of(part, self.tape)
+        if self._base is not None:
+            lazy.alias(self._base)
+        return lazy
+
+    def _record(self, results: Sequence[Any]) -> None:
+        cells = [result.cell if type(result) is LazyTensor else None for result in results]
+        if any(cells):
+            self._append(self._entry(cells), results)
+        elif self.tape.is_audited:
+            audit_entry(self.func, self._entry(cells), results)
+
+    def _append(self, entry: TapeEntry, results: Sequence[Any]) -> None:
+        for lazy in self.lazies:
+            if lazy.tape is not self.tape:
+                self.tape.join(lazy.tape.current())
+        self.tape.entries.append(entry)
+        if self.tape.is_audited:
+            audit_entry(self.func, entry, results)
+
+    def _entry(self, cells: Sequence[Cell | None]) -> TapeEntry:
+        func, args, kwargs = self._replay or (self.func, self.args, self.kwargs)
+        frozen_kwargs = {name: self._frozen(value) for name, value in kwargs.items()} if kwargs else kwargs
+        return TapeEntry(func, self._frozen(args), frozen_kwargs, Ambient.now(), cells)
+
+    def _frozen(self, value: Any) -> Any:
+        kind = type(value)
+        if kind in _CONSTANTS:
+            return value
+        if kind is LazyTensor:
+            return value.cell
+        if kind is tuple or kind is list:
+            return kind([self._frozen(item) for item in value])
+        return self.hold(value) if isinstance(value, Tensor) else value
+
+
+def _geometry_of(tensor: Tensor) -> tuple[torch.Size, Strides]:
+    if type(tensor) is LazyTensor:
+        return tensor.part.shape, tensor.part.strides
+    return tensor.shape, strides_of(tensor)

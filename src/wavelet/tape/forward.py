@@ -1,0 +1,125 @@
+"""The state of an optimized model, of one of its forwards, and of the current thread."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+import torch
+
+from wavelet._utils._torch.ambient import has_usual_dispatch
+from wavelet.tape.held import HeldTensors
+from wavelet.tape.learning import Experience
+from wavelet.tape.savings import Savings
+
+_Handler = TypeVar("_Handler", bound=Callable[..., Any])
+_HANDLERS: dict[Any, list[Callable[..., Any]]] = {}
+
+
+@dataclass(frozen=True)
+class Switches:
+    """The options of `wavelet.optimize`, which documents them."""
+
+    skip: bool | None
+    fast_dropout: bool
+    chunk_loss: bool
+    channels_last: bool
+    fast_attention: bool
+    fast_products: bool
+    fast_convolutions: bool
+    audit: int | None
+
+
+class ModelState:
+    """What all modules of an optimized model share. It does not refer to them.
+
+    Args:
+        switches: The user's options.
+        mean_weight_size: The mean number of elements in the weight of a linear or convolutional layer.
+        padding_ids: The ``padding_idx`` of the model's embeddings.
+    """
+
+    def __init__(self, switches: Switches, mean_weight_size: float, padding_ids: frozenset[int]) -> None:
+        self.switches = switches
+        self.mean_weight_size = mean_weight_size
+        self.padding_ids = padding_ids
+        self.savings = Savings()
+        self.training, self.evaluation = Experience(), Experience()
+
+
+class ForwardPass:
+    """One outermost call of a module of an optimized model. A checkpointed block's recomputation continues it.
+
+    Args:
+        model: The state of the model that the module belongs to.
+        may_pack: Whether layers may begin to return lazy tensors.
+
+    Attributes:
+        paused: The layers that must not begin to pack. A recomputation must see the same ones as its forward.
+        masks: The attention masks that the kernel has read, since most models pass one mask to all layers.
+    """
+
+    def __init__(self, model: ModelState, *, may_pack: bool) -> None:
+        self.model = model
+        self.switches, self.savings = model.switches, model.savings
+        self.may_pack = may_pack
+        self.experience = model.training if torch.is_grad_enabled() else model.evaluation
+        self.number = self.experience.num_forwards
+        self.paused: frozenset[Hashable] = self.experience.begin_forward()
+        self.savings.forwards += 1
+        self.is_audited = bool(self.switches.audit and self.savings.forwards % self.switches.audit == 0)
+        self.masks = HeldTensors()
+
+    def run(self, func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Run an operator on ordinary tensors, by the first handler that takes it, or else by torch."""
+        handlers = _HANDLERS.get(func)
+        if handlers is not None and has_usual_dispatch():
+            for handler in handlers:
+                if (result := handler(self, func, args, kwargs)) is not None:
+                    return result
+        return func(*args, **kwargs)
+
+
+def handles(*operators: Any) -> Callable[[_Handler], _Handler]:
+    """Register ``handler(forward, func, args, kwargs)`` for operators on ordinary tensors in an optimized forward.
+
+    A handler returns the result, or None to leave the call to the next. It must leave an invalid call to torch.
+    """
+
+    def register(handler: _Handler) -> _Handler:
+        for operator in operators:
+            _HANDLERS.setdefault(operator, []).append(handler)
+        return handler
+
+    return register
+
+
+class _Here(threading.local):
+    """Where the current thread is. The types that are left open here belong to files that import this one.
+
+    Attributes:
+        forward: The optimized forward that is running.
+        is_idle: Whether the thread is inside a call that torch runs alone, whose submodules need not be examined.
+        is_in_function: Whether it is inside the forward of a custom autograd function, which must get no lazy tensor.
+        calls: The innermost `wavelet.tape.padding.CallFrame`, whose arguments say where the padding is.
+        tape: The `wavelet.tape.tape.Tape` on which layers record when they begin to pack.
+        block: The innermost `wavelet.tape.checkpointing.CheckpointedBlock`.
+    """
+
+    forward: ForwardPass | None = None
+    is_idle = False
+    is_in_function = False
+    calls: Any = None
+    tape: Any = None
+    block: Any = None
+
+
+here = _Here()
+
+
+def run_on_ordinary(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """Run an operator that has no lazy operand, with the kernels if this is inside an optimized forward."""
+    forward = here.forward
+    return func(*args, **kwargs) if forward is None else forward.run(func, args, kwargs)

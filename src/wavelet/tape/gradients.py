@@ -1,0 +1,187 @@
+"""Access to the gradient of a lazy tensor, as by a hook, ``retain_grad`` or ``autograd.grad``.
+
+Such access replays the tape. But the *pieces* that were computed before may already be part of a loss, and their graph
+is not the replayed tensor's. The tensor's gradient is then the sum of the gradients of all of these.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from wavelet._utils._torch.autograd import current_backward
+from wavelet._utils._torch.tensors import version_of
+from wavelet.tape.errors import LazyTensorError
+from wavelet.tape.parts import KnownPart, Packed
+from wavelet.tape.rows import RowPiece
+from wavelet.tape.substitute import replaced
+from wavelet.tape.tensor import LazyTensor
+
+_Source = tuple[Tensor, Callable[[Tensor], Tensor]]
+"""A tensor that gets a share of a lazy tensor's gradient, and the function that gives that share the right shape."""
+
+
+def _pieces(tensor: LazyTensor, cause: Any) -> list[RowPiece]:
+    """Settle a tensor, and return the pieces that get a share of its gradient."""
+    value = tensor.plain(cause)
+    if version_of(value) != tensor.settled_version:  # the pieces belong to the value before that write
+        return []
+    part = tensor.part
+    if part.zeros is not None and part.zeros.were_used:
+        raise LazyTensorError("the gradient of attention weights was asked for after they had skipped the padding")
+    if type(part) is Packed and part.rows.is_bypassed:
+        raise LazyTensorError("the gradient of logits was asked for after their loss was computed", "chunk_loss=False")
+    return [piece for piece in part.pieces if piece.values.requires_grad]
+
+
+def _sources(tensor: Any, cause: Any) -> list[_Source]:
+    if not isinstance(tensor, LazyTensor):
+        return [(_plain(tensor, cause), _unchanged)]
+    pieces = [(piece.values, partial(tensor.part.spread, piece.wanted)) for piece in _pieces(tensor, cause)]
+    return [(tensor.plain(cause), _unchanged), *pieces]
+
+
+def _unchanged(gradient: Tensor) -> Tensor:
+    return gradient
+
+
+def _plain(value: Any, cause: Any) -> Any:
+    return replaced(value, lambda tensor: tensor.plain(cause))
+
+
+def _grad(func: Any, outputs: Any, inputs: Sequence[Any], **options: Any) -> tuple[Tensor | None, ...]:
+    groups = [_sources(tensor, func) for tensor in inputs]
+    tensors = [tensor for group in groups for tensor, _ in group]
+    lenient = {**_plain(options, func), "allow_unused": True, "materialize_grads": False}
+    found = iter(func(_plain(outputs, func), tensors, **lenient))
+    results: list[Tensor | None] = []
+    for group in groups:
+        shares = [(spread, next(found)) for _, spread in group]
+        is_batched = options["is_grads_batched"]
+        dense = [(torch.vmap(spread) if is_batched else spread)(share) for spread, share in shares if share is not None]
+        if dense:
+            results.append(sum(dense[1:], dense[0]))
+        elif options["materialize_grads"]:
+            results.append(torch.zeros_like(group[0][0], requires_grad=options["create_graph"]))
+        elif options["allow_unused"]:
+            results.append(None)
+        else:
+            raise RuntimeError(
+                "One of the differentiated Tensors appears to not have been used in the graph. "
+                "Set allow_unused=True if this is the desired behavior."
+            )
+    return tuple(results)
+
+
+def _backward(func: Any, tensors: Any, *, inputs: Sequence[Any] | None = None, **options: Any) -> None:
+    if inputs:
+        inputs = [inputs] if isinstance(inputs, Tensor) else inputs
+        for tensor in inputs:
+            if isinstance(tensor, LazyTensor) and not tensor.plain(func).is_leaf:
+                _retain_grad(Tensor.retain_grad, tensor)
+        inputs = [source for tensor in inputs for source, _ in _sources(tensor, func)]
+    func(_plain(tensors, func), inputs=inputs, **_plain(options, func))
+
+
+def _retain_grad(func: Any, tensor: LazyTensor) -> None:
+    tensor.plain(func).retain_grad()
+    if tensor.retained is None:
+        pieces, geometry = _pieces(tensor, func), tensor.part.without_values()
+        tensor.retained = []
+        for wanted, values in pieces:
+            values.register_hook(partial(_retain, tensor.retained, geometry, wanted))
+
+
+def _retain(retained: list[Tensor], geometry: KnownPart, wanted: Tensor | None, gradient: Tensor | None) -> None:
+    if gradient is not None:
+        retained[:] = [sum(retained, geometry.spread(wanted, gradient).clone())]
+
+
+def _get_grad(func: Any, tensor: LazyTensor) -> Tensor | None:
+    if tensor.cell.value is None:  # nothing has asked to retain it
+        return None
+    value = tensor.plain(func)
+    if tensor.retained:
+        share = tensor.retained.pop()
+        value.grad = share if value.grad is None else value.grad + share
+    return value.grad
+
+
+def _set_grad(func: Any, tensor: LazyTensor, gradient: Tensor | None) -> None:
+    if tensor.retained:
+        tensor.retained.clear()
+    tensor.plain(func).grad = _plain(gradient, func)
+
+
+def _register_hook(func: Any, tensor: LazyTensor, hook: Callable[[Tensor], Tensor | None]) -> Any:
+    pieces = _pieces(tensor, func)
+    if not pieces:
+        return tensor.plain(func).register_hook(hook)
+    once = _OncePerBackward(hook)
+    handle = tensor.plain(func).register_hook(once)
+    hooks, geometry = handle.hooks_dict_ref(), tensor.part.without_values()
+
+    def on_piece(wanted: Tensor | None, gradient: Tensor | None) -> Tensor | None:
+        if gradient is None or handle.id not in hooks:
+            return None
+        changed = once(dense := geometry.spread(wanted, gradient).clone())
+        changed = dense if changed is None else changed  # a hook may also write to its argument
+        share = geometry.gathered(wanted, changed)
+        if not torch.equal(geometry.spread(wanted, share).nan_to_num(), changed.nan_to_num()):
+            raise LazyTensorError("a hook that was added after its tensor was used gives the padding a gradient")
+        return share
+
+    for wanted, values in pieces:
+        values.register_hook(partial(on_piece, wanted))
+    return handle
+
+
+class _OncePerBackward:
+    """Calls a hook, which must see the whole gradient and not one of several shares."""
+
+    def __init__(self, hook: Callable[[Tensor], Tensor | None]) -> None:
+        self._hook = hook
+        self._last_backward: int | None = None
+
+    def __call__(self, gradient: Tensor) -> Tensor | None:
+        if self._last_backward == current_backward():
+            raise LazyTensorError("a hook was added to a tensor whose real tokens and whose padding were used apart")
+        self._last_backward = current_backward()
+        return self._hook(gradient)
+
+
+def _get_node(func: Any, tensor: LazyTensor) -> Any:
+    if tensor.cell.value is None and not tensor.part.like.requires_grad:
+        return None
+    node = tensor.plain(func).grad_fn
+    pieces = [piece for piece in tensor.part.pieces if piece.values.requires_grad]
+    if node is not None and pieces and not node.metadata.get("wavelet"):
+        node.metadata["wavelet"] = True
+        # A node keeps all hooks of one kind in one table, which a handle shows.
+        handles = node.register_prehook(lambda _: None), node.register_hook(lambda *_: None)
+        tables = [handle.hooks_dict_ref() for handle in handles]
+        for piece in pieces:
+            piece.values.register_hook(partial(_refuse_if_hooked, tables))
+    return node
+
+
+def _refuse_if_hooked(tables: list[dict[int, Any]], _: Tensor) -> None:
+    if any(len(table) > 1 for table in tables):
+        raise LazyTensorError("a hook was added to the node of a tensor whose real tokens were already used")
+
+
+GRADIENT_ACCESS: dict[Any, Callable[..., Any]] = {
+    torch.autograd.grad: _grad,
+    torch.autograd.backward: _backward,
+    Tensor.backward: _backward,
+    Tensor.retain_grad: _retain_grad,
+    Tensor.register_hook: _register_hook,
+    Tensor.grad.__get__: _get_grad,  # type: ignore[union-attr]
+    Tensor.grad.__set__: _set_grad,  # type: ignore[union-attr]
+    Tensor.grad_fn.__get__: _get_node,  # type: ignore[union-attr]
+}
+"""Each handler takes the operator and its arguments, of which the first or the ``inputs`` are lazy."""

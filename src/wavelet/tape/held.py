@@ -1,0 +1,138 @@
+"""Keeps an ordinary operand as it is now, for an operator that may run later."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from wavelet._utils._torch.copy_on_write import address_of, lazy_clone
+from wavelet._utils._torch.tensors import base_of, version_of
+from wavelet.tape.errors import LazyTensorError
+
+_SMALL = 4096
+"""Up to so many elements, a copy takes no longer than finding out whether it can be avoided."""
+_WORD_BYTES = 8
+
+
+class HeldTensor:
+    """An operand and a copy of it. A weight's copy shares its memory until either is written.
+
+    A quantized weight gets no copy, since its kernels ask for write access, and nothing trains it.
+    """
+
+    __slots__ = "__weakref__", "_facts", "_version", "copy", "tensor"
+
+    def __init__(self, tensor: Tensor) -> None:
+        self.tensor = tensor
+        self._version = version_of(tensor)
+        self._facts = _facts_of(tensor)
+        self.copy = _copy_of(tensor)
+
+    @property
+    def is_large_weight(self) -> bool:
+        """Whether a private copy of the operand would take memory that the plain loop does not."""
+        return self.copy is not None and self.copy.numel() > _SMALL and _is_weight(self.tensor)
+
+    def is_current(self) -> bool:
+        """Whether the operand is still as it was."""
+        return version_of(self.tensor) == self._version and _facts_of(self.tensor) == self._facts and self._has_values()
+
+    def get(self) -> Tensor:
+        """Return the operand as it was, with its gradient. That is the operand itself unless it has changed."""
+        if self.is_current():
+            return self.tensor
+        if self.copy is None:
+            raise LazyTensorError("a quantized weight was changed before the padding of its layer was read")
+        return self.copy
+
+    def was_written_unseen(self) -> bool:
+        """Whether the values have changed without autograd's knowledge, so that torch's backward reads the new ones."""
+        return version_of(self.tensor) == self._version and not self._has_values()
+
+    def _has_values(self) -> bool:
+        tensor, copy = self.tensor, self.copy
+        if copy is None:
+            return True
+        if (tensor.shape, tensor.dtype, tensor.device) != (copy.shape, copy.dtype, copy.device):
+            return False
+        if tensor.numel() and not tensor.untyped_storage().nbytes():  # as sharding leaves a weight between its uses
+            return False
+        if address_of(tensor) == address_of(copy) and tensor.stride() == copy.stride():
+            return True
+        if 0 in copy.stride():
+            tensor, copy = distinct_part(tensor), distinct_part(copy)
+        return _have_same_bits(tensor, copy)
+
+
+class HeldTensors:
+    """Holds operands, with one copy for a large one that many operators get, such as a mask."""
+
+    def __init__(self) -> None:
+        self._by_id: dict[int, HeldTensor] = {}
+
+    def hold(self, tensor: Tensor) -> HeldTensor:
+        """Return the same object as the last time, if and only if the tensor has not changed since."""
+        held = self._by_id.get(id(tensor))
+        needs_gradient = tensor.requires_grad and torch.is_grad_enabled()
+        if held is None or not held.is_current() or (needs_gradient and not _has_gradient(held)):
+            held = self._by_id[id(tensor)] = HeldTensor(tensor)
+        return held
+
+    def clear(self) -> None:
+        """Let go of all operands."""
+        self._by_id.clear()
+
+
+def distinct_part(tensor: Tensor) -> Tensor:
+    """Return a view in which each expanded dimension has the size 1 again."""
+    strides = tensor.stride()
+    if 0 not in strides:
+        return tensor
+    return tensor[tuple(slice(1) if stride == 0 else slice(None) for stride in strides)]
+
+
+def refuse_gradient_after_unseen_write(results: Any, operands: list[HeldTensor]) -> None:
+    """Make the backward of a late operator raise, if torch's would read other values than the forward has."""
+    differentiable = [result for result in results if isinstance(result, Tensor) and result.requires_grad]
+    if differentiable and any(operand.was_written_unseen() for operand in operands):
+        for result in differentiable:
+            result.register_hook(_refuse_gradient)
+
+
+def _refuse_gradient(_: Tensor) -> None:
+    raise LazyTensorError("an operand was written through .data or NumPy between the forward and its backward")
+
+
+def _has_gradient(held: HeldTensor) -> bool:
+    return held.copy is None or held.copy.requires_grad
+
+
+def _facts_of(tensor: Tensor) -> tuple[Any, ...]:
+    return tensor.requires_grad, tensor.shape, tensor.stride(), tensor.dtype
+
+
+def _is_weight(tensor: Tensor) -> bool:
+    return isinstance(tensor, nn.Parameter) or isinstance(base_of(tensor), nn.Parameter)
+
+
+def _copy_of(tensor: Tensor) -> Tensor | None:
+    if type(tensor) not in (Tensor, nn.Parameter):
+        return None
+    if tensor.numel() > _SMALL and _is_weight(tensor):
+        if not tensor.is_floating_point():
+            return None
+        if (clone := lazy_clone(tensor)) is not None:
+            return clone
+    if 0 in tensor.stride() and not tensor.requires_grad:
+        return distinct_part(tensor).clone().expand(tensor.shape)
+    return tensor.clone()
+
+
+def _have_same_bits(first: Tensor, second: Tensor) -> bool:
+    """Compare wide integers, which is faster than comparing the elements, and under which NaN equals itself."""
+    octets = [tensor.detach().resolve_conj().resolve_neg().contiguous().flatten() for tensor in (first, second)]
+    octets = [vector.as_strided(vector.shape, (1,)).view(torch.uint8) for vector in octets]
+    are_aligned = not any(len(vector) % _WORD_BYTES or vector.storage_offset() % _WORD_BYTES for vector in octets)
+    return torch.equal(*(vector.view(torch.int64) if are_aligned else vector for vector in octets))

@@ -1,0 +1,93 @@
+"""Runs any operator that only computes on lazy tensors of which every entry is known, such as ``hidden[:, 0]``.
+
+Such a tensor is lazy only because it is a view: a write to it must reach its base, and the other way round.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+from wavelet.tape.call import OperatorCall
+from wavelet.tape.forward import run_on_ordinary
+from wavelet.tape.parts import KnownPart
+from wavelet.tape.strides import laid_out, without_gaps
+from wavelet.tape.substitute import replaced
+from wavelet.tape.tape import as_results
+from wavelet.tape.tensor import LazyTensor
+
+NOT_RUN: Any = object()
+_READS = frozenset(
+    {
+        *(f"__{name}__" for name in ["bool", "float", "int", "index", "format", "getitem", "eq", "ne", "invert"]),
+        *(
+            f"__{side}{name}__"
+            for side in ("", "r")
+            for name in ["and", "or", "xor", "sub", "div", "floordiv", "mod", "pow", "matmul"]
+        ),
+    }
+)
+"""The Python operators that only read."""
+_SHOW_MEMORY = frozenset(
+    [
+        "numpy",
+        "data_ptr",
+        "const_data_ptr",
+        "stride",
+        "storage_offset",
+        "untyped_storage",
+        "storage",
+        "is_contiguous",
+        "is_set_to",
+        "is_shared",
+        "dim_order",
+        "record_stream",
+        "as_strided",
+        "register_post_accumulate_grad_hook",
+        "module_load",
+    ]
+)
+"""The methods that depend on more than a tensor's values, besides those that return an alias."""
+_WRITE_TO_STATISTICS = frozenset({"batch_norm", "instance_norm", "native_batch_norm"})
+_NAMESPACES = (Tensor, ""), (torch, ""), (F, ""), (torch.linalg, "linalg_"), (torch.special, "special_")
+
+
+def run_on_known_values(call: OperatorCall) -> Any:
+    """Return the operator's result, or `NOT_RUN` if it needs the true tensors."""
+    if not all(lazy.part.is_known for lazy in call.lazies) or not _only_reads_lazies(call):
+        return NOT_RUN
+    values = {id(lazy): known_values(lazy.part) for lazy in call.lazies}
+    args, kwargs = replaced((call.args, call.kwargs), lambda lazy: values[id(lazy)])
+    result = run_on_ordinary(call.func, args, kwargs)
+    storages = [tensor.untyped_storage() for tensor in values.values()]
+    for item in as_results(result):
+        is_dense = type(item) is Tensor and item.layout is torch.strided and not item.is_nested
+        if is_dense and any(item.untyped_storage() is storage for storage in storages):
+            return NOT_RUN  # an operator that returns an alias has no other effect
+    return result
+
+
+def known_values(part: KnownPart) -> Tensor:
+    """Return the values of a part that is known, in the plain loop's order in memory. They must not be written."""
+    return laid_out(part.marked().values, without_gaps(part.shape, part.strides))
+
+
+def _only_reads_lazies(call: OperatorCall) -> bool:
+    name = getattr(call.func, "__name__", "")
+    if name in _READS:
+        return True
+    first = call.args[0] if call.args else None
+    if name == "__setitem__":
+        return type(first) is not LazyTensor
+    if name.startswith("_") or name in _SHOW_MEMORY or not _is_of_torch(call.func, name):
+        return False
+    if name.endswith("_") or call.kwargs.get("inplace"):
+        return type(first) is Tensor and name != "set_"
+    return name not in _WRITE_TO_STATISTICS or all(lazy is first for lazy in call.lazies)
+
+
+def _is_of_torch(func: Any, name: str) -> bool:
+    return any(getattr(space, name.removeprefix(prefix), None) is func for space, prefix in _NAMESPACES)

@@ -1,0 +1,57 @@
+"""What a model's earlier forwards suggest about its next. All of it is a hint, which can cost time but no value."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from typing import NamedTuple
+
+from torch import Tensor, nn
+
+_FIRST_PAUSE, _GROWTH, _LONGEST_PAUSE = 8, 4, 2048
+"""In forwards. A loss that always reads its padding then causes four replays in its first 100 steps."""
+_PATIENCE = 2
+"""A replay after at least so many forwards without one starts no pause. Those forwards have paid for it."""
+_MEMORY = 100
+"""The forwards after which all layers wait again, since the need for all their rows may have passed."""
+
+
+class _Pause(NamedTuple):
+    end: int
+    length: int
+
+
+class Experience:
+    """The hints for either the forwards with gradients or those without, since evaluation often reads other values.
+
+    Attributes:
+        num_forwards: The number of forwards so far, which is also the number of the next.
+        needing_all_rows: The layers whose result was needed for every real token. They compute it at once.
+    """
+
+    def __init__(self) -> None:
+        self.num_forwards = 0
+        self.needing_all_rows: set[Hashable] = set()
+        self._pauses: dict[Hashable, _Pause] = {}
+
+    def begin_forward(self) -> frozenset[Hashable]:
+        """Count a forward, and return the layers at which it must not begin to pack."""
+        number = self.num_forwards
+        self.num_forwards += 1
+        if number % _MEMORY == 0:
+            self.needing_all_rows.clear()
+        return frozenset(layer for layer, pause in list(self._pauses.items()) if number < pause.end)
+
+    def note_replay(self, layer: Hashable, forward_number: int) -> None:
+        """Pause a layer that a replay has repeated, for longer if its last pause has only just ended."""
+        last = self._pauses.get(layer)
+        if last is not None and forward_number < last.end:  # that pause already covers this forward
+            return
+        length = 0
+        if last is not None and forward_number - last.end < _PATIENCE:
+            length = min(_LONGEST_PAUSE, max(_FIRST_PAUSE, _GROWTH * last.length))
+        self._pauses[layer] = _Pause(forward_number + 1 + length, length)
+
+
+def layer_of(weight: Tensor) -> Hashable:
+    """Return what identifies a layer across forwards. A weight that each forward computes anew has only its shape."""
+    return id(weight) if isinstance(weight, nn.Parameter) else weight.shape

@@ -1,0 +1,55 @@
+"""The function mode of an optimized forward, which gives operators on ordinary tensors to the kernels."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.overrides import TorchFunctionMode
+
+from wavelet._utils._torch.ambient import dynamo_callback, never_compiled, without_function_mode
+from wavelet.tape import dispatch  # noqa: F401  (it gives lazy tensors their operators)
+from wavelet.tape.forward import ForwardPass, here
+from wavelet.tape.kernels import attention, dropout  # noqa: F401  (they register their handlers)
+from wavelet.tape.rulebook import COMPOSITES
+from wavelet.tape.substitute import Substitute
+
+
+class ForwardMode(TorchFunctionMode):
+    """Passes each operator to its substitutes if it has any, and otherwise to the forward's handlers."""
+
+    def __init__(self, forward: ForwardPass) -> None:
+        self._forward = forward
+
+    @never_compiled(callees_too=False)
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if torch.compiler.is_compiling() or dynamo_callback():
+            return func(*args, **(kwargs or {}))
+        if func in COMPOSITES:
+            with self:
+                return COMPOSITES[func](*args, **(kwargs or {}))
+        for kind in types:
+            if kind is not Tensor and issubclass(kind, Substitute):
+                return kind.__torch_function__(func, types, args, kwargs)
+        return self._forward.run(func, args, kwargs or {})
+
+
+def without_mode() -> AbstractContextManager[None]:
+    """Surround Wavelet's own operators within a forward, outside of the mode's handler."""
+    return without_function_mode(ForwardMode)
+
+
+@contextmanager
+def inside(forward: ForwardPass | None, **state: Any) -> Iterator[None]:
+    """Run code as part of a forward, or of none. The ``state`` replaces further attributes of `here`."""
+    state["forward"] = forward
+    before = {name: getattr(here, name) for name in state}
+    try:
+        vars(here).update(state)
+        with without_mode(), nullcontext() if forward is None else ForwardMode(forward):
+            yield
+    finally:
+        vars(here).update(before)

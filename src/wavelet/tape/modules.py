@@ -1,0 +1,176 @@
+"""Calls of modules: where an optimized forward begins, and the modules of libraries that count as one operator."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from functools import lru_cache, partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from wavelet._utils._torch.ambient import dynamo_callback, has_usual_dispatch, never_compiled, num_function_modes
+from wavelet._utils._torch.interception import saved_tensor_hooks
+from wavelet._utils._torch.modules import child_table, has_any_hooks, parameter_table
+from wavelet.batch import cost
+from wavelet.tape.call import OperatorCall
+from wavelet.tape.dispatch import run_lazily
+from wavelet.tape.forward import ForwardPass, ModelState, here
+from wavelet.tape.learning import layer_of
+from wavelet.tape.mode import inside, without_mode
+from wavelet.tape.padding import CallFrame, named_tensors
+from wavelet.tape.parts import Packed
+from wavelet.tape.rows import LazyRows
+from wavelet.tape.rulebook import library_rule
+from wavelet.tape.rules.layers import LayerCount
+from wavelet.tape.rules.operands import as_rows, leading_part
+from wavelet.tape.strides import CONTIGUOUS
+from wavelet.tape.substitute import unwrapped
+from wavelet.tape.tape import Tape
+from wavelet.tape.tensor import LazyTensor
+
+MARK = "_wavelet"
+"""The attribute that each module of an optimized model has. Its ``state`` is the model's `ModelState`."""
+_MIN_LAYER_WORK = 20
+"""The work of a mean layer, in `cost.MIN_WORK`, from which a forward pays for intercepting its operators."""
+_MAX_FEATURES = 1024
+"""An input whose last dimension is longer, such as a waveform, counts as several tokens."""
+_WRITTEN_OUT_GELUS = frozenset({"NewGELUActivation", "FastGELUActivation", "AccurateGELUActivation"})
+"""These compute the approximation by tanh in eight operators, which keep four large tensors where torch's keeps one."""
+
+_Call = Callable[..., Any]
+
+
+def intercepting(original: _Call) -> _Call:
+    """Return the replacement for ``Module._call_impl``, as `Interceptors.module`."""
+
+    @never_compiled(callees_too=False)
+    def call_module(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+        if torch.compiler.is_compiling() or here.is_idle or dynamo_callback():
+            return original(module, *args, **kwargs)
+        if here.forward is not None and num_function_modes():
+            return _call_inside(original, module, args, kwargs)
+        mark = module.__dict__.get(MARK)
+        if mark is None:
+            return original(module, *args, **kwargs)
+        return _call_outermost(original, module, mark.state, args, kwargs)
+
+    return call_module
+
+
+def _call_outermost(original: _Call, module: nn.Module, model: ModelState, args: Any, kwargs: Any) -> Any:
+    tensors = [tensor for _, tensor in named_tensors((args, kwargs), depth=4)]
+    if not tensors:  # the batch is an object of the user's, so the submodules decide
+        return original(module, *args, **kwargs)
+    # Only shapes decide, since the dropout masks depend on this.
+    is_large = 2 * max(map(_num_tokens, tensors)) * model.mean_weight_size >= _MIN_LAYER_WORK * cost.MIN_WORK
+    if not is_large or not has_usual_dispatch():
+        model.savings.small_forwards += not is_large
+        here.is_idle = True
+        try:
+            return original(module, *args, **kwargs)
+        finally:
+            here.is_idle = False
+    Tape.free_old_weights()
+    # A block around the whole call would not be recomputed with the same hints. A cache outlives its forward.
+    is_repeatable = saved_tensor_hooks() is None and here.block is None
+    shows_all_tokens = kwargs.get("past_key_values") is not None or kwargs.get("output_attentions") is True
+    forward = ForwardPass(model, may_pack=is_repeatable and not shows_all_tokens)
+    calls = CallFrame(None, model, module, args, kwargs)
+    try:
+        with inside(forward, calls=calls, **({"tape": Tape(forward)} if here.block is None else {})):
+            return _rule_for(type(module))(original, module, args, kwargs)
+    finally:
+        forward.masks.clear()
+
+
+def _num_tokens(tensor: Tensor) -> float:
+    if tensor.is_nested or not tensor.dim():
+        return 0
+    shape = tensor.shape
+    return shape.numel() / min(shape[-1] or 1, _MAX_FEATURES) if tensor.is_floating_point() else shape.numel()
+
+
+def _call_inside(original: _Call, module: nn.Module, args: Any, kwargs: Any) -> Any:
+    call = _rule_for(type(module))
+    if not child_table(module):
+        return call(original, module, args, kwargs)
+    assert here.forward is not None
+    outer = here.calls
+    here.calls = CallFrame(outer, here.forward.model, module, args, kwargs)
+    try:
+        return call(original, module, args, kwargs)
+    finally:
+        here.calls = outer
+
+
+@lru_cache(maxsize=1024)  # more than any program has classes of modules, and yet a bound for those made at run time
+def _rule_for(kind: type[nn.Module]) -> _Call:
+    if issubclass(kind, nn.TransformerEncoder):
+        return _call_torchs_encoder
+    if kind.__module__ == "transformers.activations" and kind.__name__ in _WRITTEN_OUT_GELUS:
+        return _call_gelu
+    # Transformers gives the experts of all its models one interface, whose decorator adds this method.
+    if kind.__module__.startswith("transformers.") and hasattr(kind, "_apply_gate"):
+        return _call_experts
+    return _call_plainly
+
+
+def _call_plainly(original: _Call, module: nn.Module, args: Any, kwargs: Any) -> Any:
+    return original(module, *args, **kwargs)
+
+
+def _is_unobserved(module: nn.Module) -> bool:
+    """Whether a call of the module runs its class's forward, and nothing of the user's."""
+    return not any("forward" in vars(inner) or has_any_hooks(inner) for inner in module.modules())
+
+
+def _call_torchs_encoder(original: _Call, module: nn.Module, args: Any, kwargs: Any) -> Any:
+    """In evaluation it returns zeros at the padding, but only if it finds neither a mode nor a tensor subclass."""
+    if module.training:
+        return original(module, *args, **kwargs)
+    with inside(None, is_idle=True):
+        args, kwargs = unwrapped(args, kwargs, "nn.TransformerEncoder in evaluation")
+        return original(module, *args, **kwargs)
+
+
+def _call_gelu(original: _Call, module: nn.Module, args: Any, kwargs: Any) -> Any:
+    if len(args) != 1 or kwargs or not _is_unobserved(module) or not args[0].is_floating_point():
+        return original(module, *args, **kwargs)
+    assert here.forward is not None
+    here.forward.savings.kernels["fused GELU"] += 1
+    return F.gelu(args[0], approximate="tanh")
+
+
+def _call_experts(original: _Call, module: nn.Module, args: Any, kwargs: Any) -> Any:
+    weights = parameter_table(module)
+    has_only_own_weights = len(list(module.parameters())) == len(weights) and next(module.buffers(), None) is None
+    is_lazy = len(args) == 3 and not kwargs and any(type(arg) is LazyTensor for arg in args)
+    if not is_lazy or not has_only_own_weights or not _is_unobserved(module):
+        return original(module, *args, **kwargs)
+    with without_mode():
+        return run_lazily(partial(run_experts, copy.copy(module)), (*args, *weights.values()), {}, run_experts)
+
+
+def run_experts(module: nn.Module, tokens: Tensor, chosen: Tensor, shares: Tensor, *weights: Tensor) -> Any:
+    """Run a shallow copy of the experts with these weights, which may be those of an earlier step."""
+    vars(module)["_parameters"] = dict(zip(parameter_table(module), weights, strict=True))
+    with inside(None, is_idle=True):
+        return module.forward(tokens, chosen, shares)
+
+
+@library_rule("wavelet.run_experts")
+def experts(call: OperatorCall, tokens: Tensor, chosen: Tensor, shares: Tensor, *weights: Tensor) -> Packed | None:
+    """Give the experts the real tokens, each with its choice of experts and their shares."""
+    lead = leading_part(call)
+    if not call.is_usual or lead is None or lead.dims != (0,) or tokens.dim() != 2:
+        return None
+    rows = [as_rows(tensor, lead, broadcasts=False).get() for tensor in (tokens, chosen, shares)]
+    for weight in weights:
+        call.hold(weight)
+    result = call.func(*rows, *weights)
+    work_per_token = chosen.size(1) * sum(weight.shape[1:].numel() for weight in weights if weight.dim() == 3)
+    LayerCount(call, layer_of(weights[0]), len(tokens), work_per_token).add(len(result), are_all=True)
+    return lead.with_rows(LazyRows(result), CONTIGUOUS)

@@ -1,0 +1,183 @@
+"""The public functions: `optimize`, `unoptimize` and `savings`."""
+
+from __future__ import annotations
+
+import copy
+import weakref
+from collections import Counter
+from collections.abc import Iterable
+from contextlib import ExitStack
+from typing import Any, TypeVar
+
+import psutil
+from torch import Tensor, nn
+
+from wavelet._utils._torch.boundaries import Interceptors
+from wavelet._utils._torch.copy_on_write import address_of, num_other_users
+from wavelet._utils._torch.patches import Patch
+from wavelet.tape import boundaries, checkpointing, modules
+from wavelet.tape.forward import ModelState, Switches
+from wavelet.tape.savings import Savings
+
+_Module = TypeVar("_Module", bound=nn.Module)
+_INTERCEPTORS = Interceptors(
+    module=modules.intercepting,
+    function=boundaries.apply_function,
+    script=boundaries.call_script,
+    checkpoint=checkpointing.checkpoint,
+    ddp_output=boundaries.pass_through_ddp,
+)
+_PATCH = Patch("tape", _INTERCEPTORS.install)
+
+
+def optimize(
+    model: _Module,
+    *,
+    skip: bool | None = None,
+    fast_dropout: bool = True,
+    chunk_loss: bool = True,
+    fast_attention: bool = True,
+    fast_products: bool = True,
+    channels_last: bool = True,
+    fast_convolutions: bool | None = None,
+    audit: int | None = None,
+) -> _Module:
+    """Make a model's forward and backward cheaper, in place, and return the model.
+
+    The loop, the loss, the backward and the evaluation stay as they are, and their code runs once for each batch. The
+    results are the plain loop's, up to rounding and dropout masks. Padding is computed only if something reads it, and
+    on a CPU some operators get faster kernels.
+
+    ```python
+    model = wavelet.optimize(model)
+    for batch in loader:
+        model(**batch).loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    print(wavelet.savings(model))
+    ```
+
+    The model keeps its class and its ``state_dict``. It can be wrapped in DDP, and a copy or a pickle of it is
+    optimized too. Whatever ``torch.compile`` compiles is left to it. Another call replaces the options.
+
+    Args:
+        model: Any module.
+        skip: Whether layers compute only the tokens that are needed. By default they do on a CPU.
+        fast_dropout: Whether dropout on a CPU draws its masks from a faster generator, which is seeded from torch's.
+            Without it, the masks are torch's own.
+        chunk_loss: Whether a large output layer is fused with its cross-entropy, which saves most of their memory.
+        fast_attention: Whether attention on a CPU leaves out the keys that a mask hides, and saves no scores.
+        fast_products: Whether large linear layers use a faster matrix product: in float32 on AMD processors with
+            AVX-512 and on Intel's with AMX, and in 16 bits on processors without 16-bit units.
+        channels_last: Whether convolutions on a CPU get channels-last activations.
+        fast_convolutions: Whether channels-last convolutions, normalizations and max pooling on a CPU run in faster
+            kernels, which keep fewer activations. The default is ``channels_last``.
+        audit: Every so many forwards, compare each of Wavelet's results with torch's on the same operands, and raise
+            `AuditError` if they differ. This calls none of your code, and about doubles that forward's time and memory.
+
+    Raises:
+        TypeError: ``model`` is no module, or a switch is not a boolean.
+        ValueError: ``audit`` is not a positive whole number.
+    """
+    _require_module(model)
+    if audit is not None and (type(audit) is not int or audit < 1):
+        raise ValueError(f"audit must be a number of forwards from 1 on, or None, but it is {audit!r}.")
+    switches = Switches(
+        skip=skip,
+        fast_dropout=fast_dropout,
+        chunk_loss=chunk_loss,
+        fast_attention=fast_attention,
+        fast_products=fast_products,
+        channels_last=channels_last,
+        fast_convolutions=channels_last if fast_convolutions is None else fast_convolutions,
+        audit=audit,
+    )
+    for name, value in vars(switches).items():
+        is_optional = name == "audit" or (name == "skip" and value is None)
+        if not is_optional and not isinstance(value, bool):
+            raise TypeError(f"{name} must be True or False, but it is {value!r}.")
+    if skip is not False:
+        _move_out_of_mapped_files(model.parameters())
+    embeddings = [module for module in model.modules() if isinstance(module, nn.Embedding)]
+    padding_ids = frozenset(table.padding_idx for table in embeddings if table.padding_idx is not None)
+    mark = _Mark(switches, _mean_weight_size(model), padding_ids)
+    for module in model.modules():
+        vars(module)[modules.MARK] = mark
+    return model
+
+
+def unoptimize(model: _Module) -> _Module:
+    """Undo `optimize`, and return the model. Lazy tensors that it has returned stay valid."""
+    _require_module(model)
+    for module in model.modules():
+        vars(module).pop(modules.MARK, None)
+    return model
+
+
+def savings(model: nn.Module) -> Savings:
+    """Return what `optimize` has saved so far, and which operator and line caused each replay.
+
+    ``model`` may also be a wrapper around the optimized model, such as DDP.
+
+    Raises:
+        ValueError: The model is not optimized.
+    """
+    _require_module(model)
+    for module in model.modules():
+        if (mark := vars(module).get(modules.MARK)) is not None:
+            counts: Savings = copy.deepcopy(mark.state.savings)
+            return counts
+    raise ValueError("The model is not optimized: call wavelet.optimize(model) first.")
+
+
+class _Mark:
+    """Marks the modules of an optimized model. A copy has the same options, and counts and learns by itself."""
+
+    def __init__(self, switches: Switches, mean_weight_size: float, padding_ids: frozenset[int]) -> None:
+        self.state = ModelState(switches, mean_weight_size, padding_ids)
+        # Torch stays patched while the model or any of its lazy tensors lives, since these all hold the state.
+        lease = ExitStack()
+        lease.enter_context(_PATCH.applied())
+        weakref.finalize(self.state, lease.close).atexit = False
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _Mark, (self.state.switches, self.state.mean_weight_size, self.state.padding_ids)
+
+
+def _require_module(model: Any) -> None:
+    if not isinstance(model, nn.Module):
+        raise TypeError(f"The model must be a torch.nn.Module, but it is a {type(model).__name__}.")
+
+
+def _mean_weight_size(model: nn.Module) -> float:
+    layers = [module for module in model.modules() if not isinstance(module, (nn.Embedding, nn.EmbeddingBag))]
+    weights = [weight for layer in layers for weight in layer.parameters(recurse=False)]
+    sizes = [
+        weight.numel() for weight in weights if not isinstance(weight, nn.UninitializedParameter) and weight.dim() > 1
+    ]
+    return sum(sizes) / len(sizes) if sizes else 0.0
+
+
+def _move_out_of_mapped_files(parameters: Iterable[Tensor]) -> None:
+    """Give pretrained weights memory of torch's own, since each forward would otherwise have to copy them.
+
+    Only a weight in a private mapping of a file is moved, and only if no other tensor has the same memory.
+    """
+    foreign = [
+        weight
+        for weight in parameters
+        if type(weight) is nn.Parameter
+        and weight.is_cpu
+        and not weight.is_sparse
+        and not weight.untyped_storage().resizable()
+    ]
+    if not foreign or not psutil.LINUX:
+        return
+    mappings = [found for found in psutil.Process().memory_maps(grouped=False) if found.path.startswith("/")]
+    spans = [[int(end, 16) for end in found.addr.split("-")] for found in mappings if found.perms.endswith("p")]
+    num_at_address = Counter(map(address_of, foreign))
+    for weight in foreign:
+        address = address_of(weight)
+        is_in_file = any(start <= address < end for start, end in spans)
+        if is_in_file and num_at_address[address] == 1 and not num_other_users(weight):
+            weight.data = weight.data.clone()

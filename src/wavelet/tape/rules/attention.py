@@ -1,0 +1,127 @@
+"""``scaled_dot_product_attention`` on lazy tensors: by the kernel on packed rows, or else on dense values."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+from wavelet.devices.attention.function import Arguments, after_autocast, are_readable
+from wavelet.devices.attention.native import native_attention
+from wavelet.devices.attention.problem import PackedRows
+from wavelet.tape.call import OperatorCall
+from wavelet.tape.forward import here
+from wavelet.tape.kernels.attention import AttentionPlan
+from wavelet.tape.known_values import known_values
+from wavelet.tape.parts import Marked, Packed, packed_along, with_dims
+from wavelet.tape.rows import LazyRows
+from wavelet.tape.rulebook import rule
+from wavelet.tape.rules.operands import HIDDEN, DenseOperands, either
+from wavelet.tape.tensor import LazyTensor
+from wavelet.tape.tokens import RealTokens, token_dims
+
+
+@rule("scaled_dot_product_attention")
+def attend_rows(call: OperatorCall, *args: Any, **options: Any) -> Packed | None:
+    """Attend from the real queries alone, if these read only real keys."""
+    plan = _plan(call)
+    if plan is None or native_attention() is None:
+        return None
+    given = plan.arguments
+    if 1 in (given.query.size(2), given.key.size(2)):
+        return None
+    query, key, value = (_packed(tensor) for tensor in given[:3])
+    if query is None or key is None or value is None or (value_rows := value.rows_for(key.tokens, key.dims)) is None:
+        return None
+    ranges = plan.ranges_between(query.tokens, key.tokens)
+    if ranges is None or not plan.is_faster(ranges):
+        return None
+    heads = [query.rows.get(), key.rows.get(), value_rows.get()]
+    heads = [rows if len(given.query) > 1 else rows.squeeze(1) for rows in heads]
+    if not are_readable(heads):
+        return None
+    rows = PackedRows(*(part.tokens.row_of.view(len(given.query), -1) for part in (query, key)))
+    settings = plan.draw_settings(ranges)
+    output = plan.run(heads, settings._replace(rows=rows))
+    if given.dropout_p:
+        call.replay_as(plan.for_replay(settings), *given[:3], plan.mask)
+    return query.with_rows(LazyRows(output if len(given.query) > 1 else output.unsqueeze(1)), None)
+
+
+@rule("scaled_dot_product_attention")
+def attend_values(call: OperatorCall, *args: Any, **options: Any) -> Marked | None:
+    """Attend on dense values. A result is unknown if its query is, or a key or a value that the query reads."""
+    given = Arguments(*args, **options)
+    dense = DenseOperands(call)
+    if dense.unknown(given.attn_mask) is not None or any(tensor.dim() != 4 for tensor in given[:3]):
+        return None
+    values = Arguments(*dense.args, **dense.kwargs)
+    unknown = None
+    if (of_query := dense.unknown(given.query)) is not None:
+        unknown = of_query.any(-1, keepdim=True)
+    of_keys = either(_unknown_keys(dense.unknown(tensor)) for tensor in (given.key, given.value))
+    if of_keys is not None:
+        unknown = either([unknown, (_visible(values) & of_keys).any(-1, keepdim=True)])
+
+    plan = _plan(call)
+    if plan is not None and are_readable(values[:3]) and plan.is_faster(plan.ranges):
+        settings = plan.draw_settings(plan.ranges)
+        output = plan.run(values[:3], settings)
+        if given.dropout_p:
+            call.replay_as(plan.for_replay(settings), *given[:3], plan.mask)
+        return Marked(output, unknown, dense.tokens, None)
+    if given.dropout_p:
+        if not values.query.is_cpu:
+            return None
+        call.replay_as(_attend_from_state, torch.get_rng_state(), *args, **options)
+    return Marked(call.func(*dense.args, **dense.kwargs), unknown, dense.tokens, None)
+
+
+def _attend_from_state(state: Tensor, *args: Any, **options: Any) -> Tensor:
+    """Call torch's attention with the random state that it had, on a CPU."""
+    with torch.random.fork_rng(devices=[]):
+        torch.set_rng_state(state)
+        return F.scaled_dot_product_attention(*args, **options)
+
+
+def _plan(call: OperatorCall) -> AttentionPlan | None:
+    given = Arguments(*call.args, **call.kwargs)
+    mask = given.attn_mask
+    if type(mask) is LazyTensor:
+        if not mask.part.is_known:
+            return None
+        given = given._replace(attn_mask=known_values(mask.part))
+    if not all((tensor.part.like if type(tensor) is LazyTensor else tensor).is_cpu for tensor in given[:3]):
+        return None
+    return AttentionPlan.of(call.forward, given, is_in_forward=here.forward is not None)
+
+
+def _packed(heads: Tensor) -> Packed | None:
+    dims = token_dims(heads.shape, (0, 2))
+    if type(heads) is LazyTensor:
+        return packed_along(heads.part, dims)
+    tokens = RealTokens.all_of(len(heads) * heads.size(2), heads.device)
+    return Packed(
+        LazyRows(tokens.pack(heads, dims, [heads.size(dim) for dim in dims])), tokens, dims, heads.shape, None
+    )
+
+
+def _unknown_keys(marks: Tensor | None) -> Tensor | None:
+    """Return which keys are unknown in any head, in the shape of one query's scores."""
+    return None if marks is None else marks.any((1, 3), keepdim=True).mT
+
+
+def _visible(given: Arguments) -> Tensor:
+    """Return which keys each query gives any weight. A finite mask hides a key only if the row has a higher entry."""
+    mask = given.attn_mask
+    if mask is None:
+        every = torch.ones(given.query.size(2), given.key.size(2), dtype=torch.bool, device=given.query.device)
+        return every.tril() if given.is_causal else every
+    if mask.dtype == torch.bool:
+        return mask
+    scores = with_dims(after_autocast(mask).detach(), 2).float()
+    is_hidden = scores <= HIDDEN
+    return ~is_hidden | (is_hidden.all(-1, keepdim=True) & (scores != -math.inf))

@@ -1,0 +1,243 @@
+"""Operators that compute each entry from the same entry of their operands.
+
+A mask can make a result known where an operand is not. For example, ``hidden * mask`` is an ordinary tensor.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+from wavelet.tape.call import OperatorCall
+from wavelet.tape.held import distinct_part
+from wavelet.tape.parts import FinalZeros, Marked, Packed, with_dims
+from wavelet.tape.rulebook import OUT_OF_PLACE, named, rule
+from wavelet.tape.rules.operands import (
+    HIDDEN,
+    DenseOperands,
+    either,
+    has_final_zeros,
+    leading_part,
+    on_rows,
+    packed_part,
+    rely_on_zeros,
+    zeros_of,
+)
+from wavelet.tape.strides import CONTIGUOUS, Strides
+from wavelet.tape.tensor import LazyTensor
+
+_MASKING = "mul multiply and logical_and or logical_or masked_fill where"
+_TAME = f"""{_MASKING} add sub rsub neg abs clamp clip clamp_min clamp_max maximum minimum max min relu sign eq ne lt le gt
+ge invert xor logical_not isnan isinf isfinite nan_to_num tanh sigmoid"""
+"""These have finite results and derivatives for any finite stand-in."""
+_OTHERS = """div true_divide rdiv floordiv floor_divide remainder pow rpow exp expm1 log log1p log2 sqrt rsqrt square
+reciprocal sin cos erf floor ceil round gelu silu mish elu selu celu softplus logsigmoid leaky_relu relu6 hardtanh
+hardswish hardsigmoid lerp addcmul"""
+_LOSSES = F.mse_loss, F.l1_loss, F.smooth_l1_loss, F.huber_loss, F.kl_div, F.binary_cross_entropy_with_logits
+"""These are elementwise with ``reduction="none"``."""
+_TAME_OPERATORS = frozenset(named(_TAME))
+_ALL = f"{_TAME} {_OTHERS}"
+_SOFTMAX_FILL = -1e4
+"""A fill with this value or a lower one is probably the mask of a softmax."""
+_MAX_SCALING = 1e4
+"""Scaled by at most this factor, a hidden score stays out of a softmax's reach."""
+
+for _name in [
+    "add",
+    "sub",
+    "mul",
+    "div",
+    "pow",
+    "masked_fill",
+    "clamp",
+    "clamp_min",
+    "clamp_max",
+    "relu",
+    "sigmoid",
+    "tanh",
+    "exp",
+    "log",
+    "sqrt",
+    "neg",
+    "abs",
+]:
+    OUT_OF_PLACE[getattr(Tensor, f"{_name}_")] = getattr(Tensor, _name)
+OUT_OF_PLACE |= {Tensor.__iand__: Tensor.__and__, Tensor.__ior__: Tensor.__or__, torch.relu_: torch.relu}
+
+
+@rule(_MASKING)
+def masked_rows(call: OperatorCall, *args: Any) -> Marked | None:
+    """Compute only the rows that an ordinary mask lets through. If all of them are real, the result is known."""
+    operands = list(args)
+    for place, value in enumerate(args):
+        if type(value) is not LazyTensor:
+            continue
+        part, mask = packed_part(value), _mask_for(call, place)
+        if part is None or type(mask) is not Tensor or not _may_hide_padding(call, part, mask):
+            return None
+        unread = with_dims(_unread(call, place, distinct_part(mask)), len(part.shape))
+        leading = unread.movedim(part.dims, tuple(range(len(part.dims))))
+        is_read = ~leading.reshape(*leading.shape[: len(part.dims)], -1).all(-1).expand(part.grid)
+        wanted: Tensor | None = part.tokens.row_of[is_read.flatten()]
+        assert wanted is not None
+        if bool((wanted < 0).any()):
+            return None
+        if len(wanted) == part.tokens.count:
+            wanted = None
+        operands[place] = part.tokens.unpack(part.rows.get(wanted), part.dims, part.grid, wanted)
+    values = call.func(*operands)
+    tokens = call.lazies[0].part.tokens
+    return Marked(values, None, tokens, _strides(call, values.shape), stays_lazy=_is_mask_of_softmax(call))
+
+
+@rule(_ALL, *_LOSSES)
+def elementwise_rows(call: OperatorCall, *args: Any, **options: Any) -> Packed | None:
+    """Run the operator on the rows of the real tokens."""
+    lead = leading_part(call)
+    if lead is None or not _is_elementwise(call) or any([zeros_of(lazy) for lazy in call.lazies]):
+        return None
+    part = lead.with_rows(on_rows(call, lead), None)
+    part.strides = _strides(call, part.shape)
+    return part
+
+
+@rule(_ALL, *_LOSSES)
+def elementwise_values(call: OperatorCall, *args: Any, **options: Any) -> Marked | None:
+    """Run the operator on dense values. A result is unknown where an operand that it reads is."""
+    if not _is_elementwise(call):
+        return None
+    divides_by_known = call.name in ("div", "true_divide") and type(args[1]) is not LazyTensor
+    dense = DenseOperands(call, refills=call.func not in _TAME_OPERATORS and not divides_by_known)
+    values = call.func(*dense.args, **dense.kwargs)
+    marks = [dense.unknown(value) for value in options.values()]
+    for place, value in enumerate(args):
+        unknown = dense.unknown(value)
+        mask = _mask_for(call, place) if unknown is not None else None
+        if unknown is not None and mask is not None:
+            unread = _unread(call, place, distinct_part(dense.values(mask)))
+            if (unknown_mask := dense.unknown(mask)) is not None:
+                unread = unread & ~unknown_mask
+            unknown = unknown & ~unread
+            rely_on_zeros(mask)
+        marks.append(unknown)
+    return Marked(
+        values,
+        either(marks),
+        dense.tokens,
+        _strides(call, values.shape),
+        hidden=_hidden(call, dense),
+        zeros=_final_zeros(call),
+        stays_lazy=_is_mask_of_softmax(call),
+    )
+
+
+def _is_elementwise(call: OperatorCall) -> bool:
+    if call.func in _LOSSES:
+        options = call.kwargs
+        is_unreduced = options["reduction"] == "none" and options.get("reduce") is options.get("size_average") is None
+        return is_unreduced and call.args[0].shape == call.args[1].shape
+    name = call.name
+    if name in ("max", "min"):
+        return len(call.args) == 2 and isinstance(call.args[1], Tensor)
+    return name != "where" or len(call.args) == 3
+
+
+def _strides(call: OperatorCall, shape: torch.Size) -> Strides:
+    if call.name == "masked_fill":
+        return CONTIGUOUS
+    strides = call.elementwise_strides(shape)
+    # Some of the others are composed of several operators, or take their operands in another order.
+    is_modelled = strides == CONTIGUOUS or call.name in ("add", "sub", "mul", "div", "neg", "pow", "tanh", "relu")
+    return strides if is_modelled else None
+
+
+def _mask_for(call: OperatorCall, place: int) -> Any:
+    """Return the argument that may keep the operator from reading the one at ``place``, or None."""
+    name, args = call.name, call.args
+    if call.kwargs:
+        return None
+    if name in ("mul", "multiply", "and", "logical_and"):
+        return args[1 - place] if has_final_zeros(args[1 - place]) else None
+    if name in ("or", "logical_or"):
+        other = args[1 - place]
+        return other if isinstance(other, Tensor) and other.dtype == torch.bool == args[place].dtype else None
+    if name == "masked_fill":
+        return args[1] if place == 0 else None
+    if name == "where":
+        condition = 0 if call.func is torch.where else 1
+        return None if place == condition else args[condition]
+    return None
+
+
+def _unread(call: OperatorCall, place: int, mask: Tensor) -> Tensor:
+    """Return where the argument at ``place`` is not read, given the values of its `_mask_for`."""
+    name = call.name
+    is_read_where_false = name in ("masked_fill", "or", "logical_or") or (name == "where" and place == 2)
+    return mask != 0 if is_read_where_false else mask == 0
+
+
+def _may_hide_padding(call: OperatorCall, part: Packed, mask: Tensor) -> bool:
+    """Rule out most factors at once, such as a norm's weight or a rotation."""
+    if mask.dim() > len(part.shape) or mask.dim() < len(part.shape) - max(part.dims):
+        return False
+    if part.is_known:
+        return part.rows.step is not None  # a mask can only spare it the rows that still wait
+    if call.name != "mul":
+        return True
+    mask = with_dims(mask, len(part.shape))
+    index, position = [0] * mask.dim(), part.tokens.first_padding
+    for dim in reversed(part.dims):
+        position, place = divmod(position, part.shape[dim])
+        index[dim] = place if mask.shape[dim] > 1 else 0
+    return not mask[tuple(index)]
+
+
+def _is_mask_of_softmax(call: OperatorCall) -> bool:
+    fill = call.args[-1] if call.name in ("masked_fill", "where") else None
+    return _is_constant(fill) and bool(fill <= _SOFTMAX_FILL)
+
+
+def _is_constant(value: Any) -> bool:
+    return type(value) in (int, float) or (type(value) is Tensor and value.dim() == 0)
+
+
+def _hidden(call: OperatorCall, dense: DenseOperands) -> Tensor | None:
+    """Return the entries of the result that a softmax will give no weight."""
+    name, args = call.name, call.args
+    if name == "add" and not call.kwargs:
+        masks = [value for value in args if isinstance(value, Tensor) and dense.unknown(value) is None]
+        low = [distinct_part(dense.values(mask).detach()) <= HIDDEN for mask in masks if _can_hide(mask.dtype)]
+        return either([*low, *(part.hidden for part in map(dense.part, args) if part is not None)])
+    part = dense.part(args[0])
+    if part is None or part.hidden is None:
+        return None
+    others = [*args[1:], *call.kwargs.values()]
+    if name == "masked_fill":
+        return part.hidden & ~dense.values(others[0]) if dense.unknown(others[0]) is None else None
+    if len(others) != 1 or "max" in call.kwargs or not _is_constant(others[0]):
+        return None
+    is_scaled = name in ("mul", "div") and 1 / _MAX_SCALING <= others[0] <= _MAX_SCALING
+    is_bounded_below = name in ("max", "maximum", "clamp", "clamp_min") and others[0] <= HIDDEN
+    return part.hidden if is_scaled or is_bounded_below else None
+
+
+def _can_hide(dtype: torch.dtype) -> bool:
+    return dtype.is_floating_point  # in float16, only an infinite value does
+
+
+def _final_zeros(call: OperatorCall) -> FinalZeros | None:
+    """Return the `FinalZeros` of an operand, if the operator makes no zero through which a gradient passes."""
+    name, args = call.name, call.args
+    if call.kwargs:
+        return None
+    if name == "mul" and all(
+        (_is_constant(factor) and type(factor) is not Tensor) or has_final_zeros(factor) for factor in args
+    ):
+        sources = [zeros for zeros in map(zeros_of, args) if zeros is not None]
+        return sources[0] if len(sources) == 1 else None
+    if name == "div" or (name == "masked_fill" and type(args[2]) in (int, float)):
+        return zeros_of(args[0])
+    return None

@@ -1,0 +1,102 @@
+"""Cross-entropy, which needs only the tokens that have a label, and which can fuse with an output layer that waits."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+from wavelet._utils._torch.ambient import Ambient
+from wavelet._utils._torch.interception import saved_tensor_hooks
+from wavelet.tape.call import OperatorCall
+from wavelet.tape.held import HeldTensor
+from wavelet.tape.kernels.cross_entropy import MIN_CLASSES, label_log_probabilities
+from wavelet.tape.parts import Packed, packed_along
+from wavelet.tape.rows import LazyRows, SelectedRows
+from wavelet.tape.rulebook import rule
+from wavelet.tape.rules.conversions import StepRole
+from wavelet.tape.rules.layers import LinearStep
+from wavelet.tape.strides import CONTIGUOUS
+from wavelet.tape.tensor import LazyTensor
+from wavelet.tape.tokens import token_dims
+
+
+@rule("", F.cross_entropy, F.nll_loss)
+def cross_entropy(call: OperatorCall, input: LazyTensor, target: Tensor, **options: Any) -> Any:
+    """Return the loss of the labelled tokens. Without a reduction, the padding may have labels too."""
+    if type(input) is not LazyTensor or len(call.lazies) > 1 or input.dim() < 2:
+        return None
+    has_old_options = options["size_average"] is not None or options["reduce"] is not None
+    if has_old_options or target.dtype != torch.long or target.shape != (input.shape[0], *input.shape[2:]):
+        return None
+    part = packed_along(input.part, token_dims(input.shape, (0, *range(2, input.dim()))))
+    if part is None:
+        return None
+    func, num_classes, targets = call.func, input.shape[1], target.flatten()
+    is_labelled = targets != options["ignore_index"]
+    wanted = part.tokens.row_of[is_labelled]
+    if bool((wanted < 0).any()):
+        return _for_each_token(call, part, targets) if options["reduction"] == "none" else None
+    labels = targets[is_labelled]
+    losses = _fused(call, part.rows, wanted, labels) if func is F.cross_entropy else None
+    if losses is None:
+        scores = part.rows.get(None if len(wanted) == part.tokens.count else wanted)
+        losses = func(scores.reshape(len(labels), num_classes), labels, **options)
+    if options["reduction"] != "none":
+        return losses
+    return losses.new_zeros(target.shape).masked_scatter(is_labelled.view(target.shape), losses)
+
+
+def _for_each_token(call: OperatorCall, part: Packed, targets: Tensor) -> Packed:
+    func, num_classes, shape = call.func, part.shape[1], call.args[1].shape
+    options = {name: value for name, value in call.kwargs.items() if name != "weight"}
+    dims = token_dims(shape, range(len(shape)))
+    units = [1] * (len(shape) - len(dims))
+
+    def losses(_: Any, scores: Tensor, labels: Tensor, weight: Tensor | None) -> Tensor:
+        return func(scores.reshape(len(labels), num_classes), labels, weight, **options).view(len(labels), *units)
+
+    rows = call.rows(losses, part.rows, LazyRows(targets[part.tokens.positions]), call.kwargs["weight"])
+    return Packed(rows, part.tokens, dims, shape, CONTIGUOUS)
+
+
+def _fused(call: OperatorCall, logits: LazyRows, wanted: Tensor, labels: Tensor) -> Tensor | None:
+    """Return the loss straight from the input of the output layer, if the logits still wait and are its plain result."""
+    options, num_classes = call.kwargs, logits.like.shape[1:].numel()
+    is_worthwhile = call.forward.switches.chunk_loss and num_classes >= MIN_CLASSES and len(labels)
+    needs_only_labels = options["weight"] is None and not options["label_smoothing"]
+    if not is_worthwhile or not needs_only_labels or saved_tensor_hooks() is not None:
+        return None
+    chain, rows, now = [], logits, Ambient.now()
+    while (step := rows.step) is not None and not rows.pieces and rows.like.shape[1:].numel() == num_classes:
+        chain.append(rows)
+        if step.ambient.has_gradient != now.has_gradient:
+            return None
+        if step.role is not StepRole.KEEPS_VALUES or max(rows.like.shape[1:]) != num_classes:
+            break
+        rows = step.operands[0]
+        if type(rows) is SelectedRows:
+            rows, wanted = rows.source, rows.numbers[wanted]
+    else:
+        return None
+    layer, dtype = step.role, rows.like.dtype
+    if type(layer) is not LinearStep or layer.was_fused or rows.like.size(-1) != num_classes:
+        return None
+    inputs, *parameters = step.operands
+    if dtype not in (torch.float32, torch.bfloat16) or not all(
+        held is None or held.is_current() for held in parameters
+    ):
+        return None
+    weight, bias = (held.tensor if type(held) is HeldTensor else None for held in parameters)
+    assert weight is not None
+    features = inputs.get(wanted).flatten(0, -2)
+    scores = label_log_probabilities(call.forward, features, weight, bias, labels, dtype, transposes=layer.transposes)
+    layer.count.add(len(labels), are_all=False)
+    layer.was_fused = True
+    for bypassed in chain:
+        bypassed.is_bypassed = True
+    # Each token has one column left, which is its label's. Autocast computes a cross-entropy in float32.
+    loss = F.nll_loss(scores[:, None], torch.zeros_like(labels), reduction=options["reduction"])
+    return loss if torch.is_autocast_enabled(loss.device.type) else loss.to(logits.like.dtype)

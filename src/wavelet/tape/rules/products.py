@@ -1,0 +1,93 @@
+"""Products that mix tokens, as in attention that is written by hand, or in a pooling by weights.
+
+A sum of products is unknown if one of its terms is. A term is known if a factor is a zero that passes no gradient.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from wavelet.tape.call import OperatorCall
+from wavelet.tape.parts import Marked
+from wavelet.tape.rulebook import rule
+from wavelet.tape.rules.operands import DenseOperands, either, has_final_zeros, rely_on_zeros, zeros_of
+from wavelet.tape.strides import CONTIGUOUS
+
+
+@rule("matmul bmm mm")
+def matrix_product(call: OperatorCall, left: Tensor, right: Tensor) -> Marked | None:
+    """Multiply matrices, or batches of them."""
+    if min(left.dim(), right.dim()) < 2:
+        return None
+    dense = DenseOperands(call)
+    values = call.func(*dense.args)
+    is_folded = left.dim() == 2 < right.dim()  # torch may then compute the transposed product
+    return Marked(values, _unknown_of_product(dense, left, right), dense.tokens, None if is_folded else CONTIGUOUS)
+
+
+@rule("baddbmm")
+def added_product(call: OperatorCall, input: Tensor, batch1: Tensor, batch2: Tensor, **factors: float) -> Marked:
+    """Add a bias to a product. Its hidden entries are not tracked."""
+    dense = DenseOperands(call)
+    values = call.func(*dense.args, **dense.kwargs)
+    unknown = either([dense.unknown(input), _unknown_of_product(dense, batch1, batch2)])
+    return Marked(values, unknown, dense.tokens, CONTIGUOUS)
+
+
+@rule("einsum")
+def einsum(call: OperatorCall, equation: str, *operands: Any) -> Marked | None:
+    """The same equation sums the marks."""
+    if isinstance(operands[0], (tuple, list)):
+        (operands,) = operands
+    if len(operands) < 2:  # the result may be a view
+        return None
+    dense = DenseOperands(call)
+    values = call.func(*dense.args)
+
+    def summed(factors: Sequence[Tensor]) -> Tensor:
+        return torch.einsum(equation, *factors)
+
+    return Marked(values, _unknown_of_sum(dense, operands, summed), dense.tokens, None)
+
+
+def _unknown_of_product(dense: DenseOperands, left: Tensor, right: Tensor) -> Tensor | None:
+    def summed(factors: Sequence[Tensor]) -> Tensor:
+        first, second = factors
+        if first.size(-1) == second.size(-2):
+            return first @ second
+        return first.sum(-1, keepdim=True) * second.sum(-2, keepdim=True)  # one of them is broadcast along the sum
+
+    return _unknown_of_sum(dense, (left, right), summed)
+
+
+def _unknown_of_sum(
+    dense: DenseOperands, operands: Sequence[Tensor], summed: Callable[[Sequence[Tensor]], Tensor]
+) -> Tensor | None:
+    """For each operand, sum its marks in its place. Another factor counts as 1, unless its zeros are final."""
+    marks = []
+    for place, operand in enumerate(operands):
+        if (unknown := dense.unknown(operand)) is None:
+            continue
+        factors = [unknown.new_ones([1] * other.dim(), dtype=torch.float32) for other in operands]
+        factors[place] = unknown.float()
+        other = operands[1 - place] if len(operands) == 2 else None
+        if other is not None and _has_excusing_zeros(dense, other, operand):
+            rely_on_zeros(other)
+            factors[1 - place] = dense.values(other).detach().abs().float()
+        with torch.autocast(unknown.device.type, enabled=False):
+            marks.append(summed(factors) != 0)
+    return either(marks)
+
+
+def _has_excusing_zeros(dense: DenseOperands, factor: Tensor, other: Tensor) -> bool:
+    """Whether the zeros of ``factor`` make up for unknown entries of ``other``.
+
+    A stand-in may be zero too, which is harmless as long as the marks of its own operand count in full.
+    """
+    if dense.unknown(factor) is None:
+        return has_final_zeros(factor)
+    return zeros_of(factor) is not None and zeros_of(other) is None

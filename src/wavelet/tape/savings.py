@@ -1,0 +1,76 @@
+"""What an optimized model has saved so far, and what has caused its replays."""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+from dataclasses import dataclass, field
+from types import FrameType
+from typing import Any, NamedTuple
+
+_PASSED_OVER = frozenset({"torch", "wavelet", "contextlib", "functools"})
+"""The packages whose frames lie between the user's line and a replay."""
+
+
+class ReplayCause(NamedTuple):
+    """An operator that has read the padding, and the innermost line outside of torch that has called it."""
+
+    operator: str
+    file: str
+    line: int
+
+    @classmethod
+    def of(cls, operator: Any) -> ReplayCause:
+        """Describe a function, a property's getter or a text, which the current thread is calling."""
+        frame: FrameType = sys._getframe(1)
+        while frame.f_back is not None and frame.f_globals.get("__name__", "").partition(".")[0] in _PASSED_OVER:
+            frame = frame.f_back
+        return cls(name_of(operator), frame.f_code.co_filename, frame.f_lineno)
+
+
+@dataclass
+class Savings:
+    """The counts of an optimized model, from `wavelet.savings`. Print it for a summary.
+
+    Attributes:
+        forwards: The calls of the model that were large enough to be optimized.
+        small_forwards: The other calls, which torch has run alone.
+        plain_multiplications: The multiplications of linear layers that the plain loop makes in those forwards.
+        multiplications: Those that were made, including the replays.
+        repeated_multiplications: Those that were made for the real tokens, and then again by a replay.
+        kernels: How often each kernel has run.
+        replays: How many replays each operator and line has caused.
+    """
+
+    forwards: int = 0
+    small_forwards: int = 0
+    plain_multiplications: int = 0
+    multiplications: int = 0
+    repeated_multiplications: int = 0
+    kernels: Counter[str] = field(default_factory=Counter)
+    replays: Counter[ReplayCause] = field(default_factory=Counter)
+
+    @property
+    def computed(self) -> float:
+        """The share of the plain loop's multiplications in linear layers that was made. Replays can raise it above 1."""
+        return self.multiplications / self.plain_multiplications if self.plain_multiplications else 1.0
+
+    def __str__(self) -> str:
+        lines = [f"Optimized forwards: {self.forwards}"]
+        if self.small_forwards:
+            lines.append(f"Forwards that were too small to gain: {self.small_forwards}")
+        if self.plain_multiplications:
+            lines.append(f"Linear layers: {self.computed:.0%} of the plain loop's multiplications")
+        if self.kernels:
+            lines.append(f"Kernels: {', '.join(sorted(self.kernels))}")
+        lines.append(f"Replays: {self.replays.total()}")
+        for cause, count in self.replays.most_common():
+            lines.append(f"  {count} for {cause.operator} at {cause.file}:{cause.line}")
+        return "\n".join(lines)
+
+
+def name_of(operator: Any) -> str:
+    """Return the name under which a user knows an operator."""
+    name = getattr(operator, "__name__", str(operator))
+    is_property = name in ("__get__", "__set__")
+    return str(operator.__self__.__name__ if is_property else name)

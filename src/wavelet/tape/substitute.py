@@ -1,0 +1,76 @@
+"""The base class of the tensors that stand for another, and the calls that get the true tensor in their place."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.overrides import enable_reentrant_dispatch
+
+from wavelet._utils._torch.ambient import never_compiled
+from wavelet.tape.errors import LazyTensorError
+from wavelet.tape.savings import name_of
+
+
+class Substitute(Tensor):
+    """A tensor without memory, which stands for the tensor that the plain loop has in its place.
+
+    A subclass handles some operators in its ``__torch_function__``. All other code gets the result of `plain`.
+
+    Attributes:
+        switch: The argument of `wavelet.optimize` under which no tensor of this class is made.
+    """
+
+    switch = "skip=False"
+
+    def plain(self, cause: Any) -> Tensor:
+        """Return the ordinary tensor with torch's values, strides, aliases and gradient. It is the same each time.
+
+        ``cause`` is the operator that needs it, or a text.
+        """
+        raise NotImplementedError
+
+    @classmethod
+    @never_compiled(callees_too=True)
+    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
+        """Serve C++ code, which has not asked ``__torch_function__``. Autograd has already taken the wrong edges."""
+        kwargs = kwargs or {}
+        needs_gradient = any(tensor.requires_grad for tensor in substitutes_in((*args, *kwargs.values())))
+        if needs_gradient and torch.is_grad_enabled() and func is not torch.ops.aten.detach.default:
+            raise LazyTensorError(
+                f"C++ code passes an activation to {name_of(func)} and needs its gradient", cls.switch
+            )
+        with enable_reentrant_dispatch():
+            args, kwargs = unwrapped(args, kwargs, func)
+        return func(*args, **kwargs)
+
+
+def substitutes_in(values: Iterable[Any]) -> Iterator[Substitute]:
+    """Yield the substitutes among some arguments, also from within their lists, tuples and dicts."""
+    for value in values:
+        if isinstance(value, Substitute):
+            yield value
+        elif isinstance(value, (tuple, list)):
+            yield from substitutes_in(value)
+        elif isinstance(value, dict):
+            yield from substitutes_in(value.values())
+
+
+def replaced(value: Any, replace: Callable[[Any], Any]) -> Any:
+    """Return a value with ``replace(substitute)`` in the place of each substitute. Other containers are not copied."""
+    if isinstance(value, Substitute):
+        return replace(value)
+    if not isinstance(value, (tuple, list, dict)) or next(substitutes_in([value]), None) is None:
+        return value
+    if isinstance(value, dict):
+        return {key: replaced(item, replace) for key, item in value.items()}
+    items = [replaced(item, replace) for item in value]
+    return value._make(items) if hasattr(value, "_make") else type(value)(items)
+
+
+def unwrapped(args: tuple[Any, ...], kwargs: dict[str, Any], cause: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Return the arguments of a call with ordinary tensors alone."""
+    plain: tuple[tuple[Any, ...], dict[str, Any]] = replaced((args, kwargs), lambda tensor: tensor.plain(cause))
+    return plain

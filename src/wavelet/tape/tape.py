@@ -1,0 +1,204 @@
+"""The tape: the operators whose results are not computed in full, in the order of the program.
+
+Replaying it gives every lazy tensor the plain loop's values, views and gradient. It calls none of the user's code.
+Only lazy tensors and a running forward hold a tape, so the tape and its copies end with the last of them.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections import deque
+from collections.abc import Callable, Hashable, Sequence
+from typing import Any, NamedTuple
+
+from torch import Tensor
+
+from wavelet._utils._torch.ambient import Ambient, never_compiled
+from wavelet._utils._torch.copy_on_write import address_of
+from wavelet.tape.forward import ForwardPass
+from wavelet.tape.held import HeldTensor, HeldTensors, refuse_gradient_after_unseen_write
+from wavelet.tape.parts import KnownPart
+from wavelet.tape.rows import LOCK
+from wavelet.tape.savings import ReplayCause
+
+_MAX_AGE = 4
+"""The forwards for which a tape may hold a private copy of the weights. A loop that keeps its last outputs frees them
+within one step, which may have a few forwards."""
+_KEPT_OUTPUT = "an output that outlived two updates"
+_TAPES_WITH_WEIGHTS: weakref.WeakSet[Tape] = weakref.WeakSet()
+
+
+class Cell:
+    """The place of one result on the tape.
+
+    Attributes:
+        value: The true tensor, or None until the replay.
+        owner: A weak reference to the lazy tensor that stands for it.
+        shadow: In an audited forward, torch's result without a graph.
+    """
+
+    __slots__ = "owner", "shadow", "value"
+
+    def __init__(self, value: Tensor | None = None) -> None:
+        self.value = value
+        self.owner: Callable[[], Any] | None = None
+        self.shadow: Tensor | None = None
+
+    def fill(self, value: Tensor) -> None:
+        """Set the true tensor. What was computed of a live lazy tensor stays its value, so that it has only one."""
+        owner = self.owner and self.owner()
+        if owner is not None and owner.cell is self:
+            part: KnownPart = owner.part
+            part.write_into(value)
+            self.value = value  # first, since another thread may use the part until it sees this
+            owner.part = part.after_replay()
+        self.value = value
+
+
+class TapeEntry(NamedTuple):
+    """One call. Its arguments have a `Cell` for each lazy tensor, and a `HeldTensor` for each ordinary one."""
+
+    func: Callable[..., Any]
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
+    ambient: Ambient
+    results: Sequence[Cell | None]
+
+
+class Tape:
+    """The recorded operators of one forward, and of all that is computed from its lazy tensors.
+
+    Args:
+        forward: The forward in which packing began.
+        is_recomputation: Whether the tape belongs to the recomputation of a checkpointed block, which only repeats.
+
+    Attributes:
+        layers: The layers that a replay would repeat, and that should then pause.
+        plain_multiplications: What these layers multiply in a replay.
+        multiplications: What they have multiplied for the real tokens.
+    """
+
+    def __init__(self, forward: ForwardPass, *, is_recomputation: bool = False) -> None:
+        self.forward = forward
+        self.is_recomputation = is_recomputation
+        self.is_audited = forward.is_audited and not is_recomputation
+        self.entries: deque[TapeEntry] = deque()
+        self.layers: list[tuple[ForwardPass, Hashable]] = []
+        self.plain_multiplications = 0
+        self.multiplications = [0]  # a list, which waiting rows add to without holding the tape
+        self._operands = HeldTensors()
+        self._joined_to: Tape | None = None
+        self._weight: HeldTensor | None = None
+        self._age = 0
+
+    def current(self) -> Tape:
+        """Return the tape that has this one's entries now."""
+        tape = self
+        while tape._joined_to is not None:
+            tape = tape._joined_to
+        return tape
+
+    def join(self, other: Tape) -> None:
+        """Take over the entries of another tape, because an operator has operands of both."""
+        if other is self:
+            return
+        self.entries += other.entries
+        self.layers += other.layers
+        self.plain_multiplications += other.plain_multiplications
+        self.multiplications[0] += other.multiplications[0]
+        if other._weight is not None:
+            self._watch(other._weight)
+        other.entries = deque()
+        other._forget()
+        other._joined_to = self
+
+    def hold(self, tensor: Tensor) -> HeldTensor:
+        """Keep an ordinary operand as it is now."""
+        held = self._operands.hold(tensor)
+        if (self._weight is None or not self._weight.tensor.requires_grad) and held.is_large_weight:
+            self._watch(held)
+        return held
+
+    @never_compiled(callees_too=True)
+    def replay(self, cause: Any) -> None:
+        """Run all entries in plain torch. An entry is removed only once it has run, so a replay can be interrupted."""
+        with LOCK:
+            if not self.entries:
+                return
+            while self.entries:
+                _run(self.entries[0])
+                self.entries.popleft()
+            self._count_replay(cause)
+            self._forget()
+
+    def _count_replay(self, cause: Any) -> None:
+        savings = self.forward.savings
+        savings.multiplications += self.plain_multiplications
+        savings.repeated_multiplications += self.multiplications[0]
+        if not self.is_recomputation:
+            savings.replays[ReplayCause.of(cause)] += 1
+            for forward, layer in self.layers:
+                forward.experience.note_replay(layer, forward.number)
+
+    def _forget(self) -> None:
+        self.layers, self.plain_multiplications, self.multiplications = [], 0, [0]
+        self._operands.clear()
+        self._weight = None
+
+    def _watch(self, weight: HeldTensor) -> None:
+        if self._weight is None:
+            _TAPES_WITH_WEIGHTS.add(self)
+        if self._weight is None or weight.tensor.requires_grad:
+            self._weight = weight
+
+    @staticmethod
+    def free_old_weights() -> None:
+        """Replay the tapes that hold weights of earlier updates, except those of the last, for a few forwards."""
+        copies: dict[Tape, int] = {}
+        for tape in list(_TAPES_WITH_WEIGHTS):
+            weight = tape._weight
+            if weight is not None and weight.copy is not None and address_of(weight.copy) != address_of(weight.tensor):
+                copies[tape] = address_of(weight.copy)
+        youngest = min(copies, key=lambda tape: (tape._age, -tape.forward.number), default=None)
+        for tape, address in copies.items():
+            assert youngest is not None
+            tape._age += 1
+            is_of_same_model = tape.forward.model is youngest.forward.model
+            if tape._age > _MAX_AGE or (is_of_same_model and address != copies[youngest]):
+                tape.replay(_KEPT_OUTPUT)
+
+
+def thawed(value: Any, thaw: Callable[[Any], Any]) -> Any:
+    """Return recorded arguments with ``thaw(item)`` in the place of each `Cell` and `HeldTensor`."""
+    kind = type(value)
+    if kind is Cell or kind is HeldTensor:
+        return thaw(value)
+    if kind is tuple or kind is list:
+        return kind([thawed(item, thaw) for item in value])
+    return {name: thawed(item, thaw) for name, item in value.items()} if kind is dict else value
+
+
+def as_results(result: Any) -> Sequence[Any]:
+    """Return the results of an operator that has one or several."""
+    return result if isinstance(result, (tuple, list)) else (result,)
+
+
+def _run(entry: TapeEntry) -> None:
+    changed: list[HeldTensor] = []
+
+    def thaw(item: Cell | HeldTensor) -> Tensor | None:
+        if isinstance(item, Cell):
+            return item.value
+        tensor = item.get()
+        if tensor is not item.tensor:
+            changed.append(item)
+        return tensor
+
+    with entry.ambient.restored():
+        args, kwargs = thawed((entry.args, entry.kwargs), thaw)
+        result = entry.func(*args, **kwargs)
+        results = as_results(args[0] if result is None else result)  # ``__setitem__`` returns nothing
+        refuse_gradient_after_unseen_write(results, changed)
+        for cell, value in zip(entry.results, results, strict=True):
+            if cell is not None:
+                cell.fill(value)
