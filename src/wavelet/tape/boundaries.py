@@ -7,7 +7,9 @@ from functools import partial
 from typing import Any
 
 from torch import Tensor
+from torch.utils.checkpoint import CheckpointFunction
 
+from wavelet._utils._torch.ambient import has_usual_dispatch
 from wavelet._utils._torch.autograd import SelfContainedFunction
 from wavelet._utils._torch.boundaries import tensors_for_ddp, tree_flatten, tree_unflatten
 from wavelet._utils._torch.interception import apply_own
@@ -16,6 +18,7 @@ from wavelet.tape.dispatch import run_lazily
 from wavelet.tape.forward import here
 from wavelet.tape.mode import inside, without_mode
 from wavelet.tape.parts import KnownPart, Marked, Packed
+from wavelet.tape.reentrant import checkpoint_reentrant
 from wavelet.tape.rulebook import LIBRARY_RULES, library_name, rule
 from wavelet.tape.rules.layers import begin_packing
 from wavelet.tape.strides import without_gaps
@@ -30,6 +33,11 @@ def apply_function(apply: Any, function: type, args: tuple[Any, ...], kwargs: di
     has_substitutes = next(substitutes_in((args, kwargs)), None) is not None
     if forward is None and not has_substitutes:
         return run(*args, **kwargs)
+    with without_mode():
+        runs_block = function is CheckpointFunction and not here.is_in_function and has_usual_dispatch()
+        is_on_cpu = runs_block and all(arg.is_cpu for arg in args if isinstance(arg, Tensor))
+    if is_on_cpu:  # the random state of a GPU is not rewound
+        return checkpoint_reentrant(run, *args)
     with without_mode():
         if has_substitutes:
             return run_lazily(run, args, kwargs, function)

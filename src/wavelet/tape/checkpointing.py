@@ -65,10 +65,11 @@ class CheckpointedBlock:
                 here.tape = tape
 
     @contextmanager
-    def recomputing(self) -> Iterator[None]:
+    def recomputing(self, *, may_begin: bool = True) -> Iterator[None]:
         """Surround a recomputation, which continues the forward that the block was part of."""
         forward = self._forward
-        tape = Tape(forward, is_recomputation=True) if forward is not None and self._may_begin else None
+        may_begin = may_begin and self._may_begin
+        tape = Tape(forward, is_recomputation=True) if forward is not None and may_begin else None
         self._twins = {}
         try:
             with inside(forward, block=self, tape=tape, **self._state):

@@ -77,7 +77,7 @@ class LazyTensor(Substitute):
     @property
     def is_alone(self) -> bool:
         """Whether no live tensor could see a write to this one."""
-        if self.block is not here.block:  # the recomputation of a block knows nothing of the aliases outside it
+        if here.block not in (None, self.block):  # a block's recomputation knows nothing of the aliases outside it
             return False
         if self.aliases is None:
             return True

@@ -100,3 +100,16 @@ def _fused(call: OperatorCall, logits: LazyRows, wanted: Tensor, labels: Tensor)
     # Each token has one column left, which is its label's. Autocast computes a cross-entropy in float32.
     loss = F.nll_loss(scores[:, None], torch.zeros_like(labels), reduction=options["reduction"])
     return loss if torch.is_autocast_enabled(loss.device.type) else loss.to(logits.like.dtype)
+
+
+@rule("", F.ctc_loss)
+def ctc_loss(call: OperatorCall, log_probs: LazyTensor, targets: Any, lengths: Any, *args: Any, **options: Any) -> Any:
+    """The loss of speech recognition reads each sample's frames only up to its length."""
+    if type(log_probs) is not LazyTensor or len(call.lazies) > 1 or log_probs.dim() != 3:
+        return None
+    part = log_probs.part.marked()
+    device = part.values.device
+    is_read = torch.arange(len(log_probs), device=device)[:, None] < torch.as_tensor(lengths, device=device)
+    if part.unknown is not None and bool((part.unknown & is_read[..., None]).any()):
+        return None
+    return call.func(part.values, targets, lengths, *args, **options)
