@@ -15,6 +15,7 @@ from wavelet._utils._torch.ambient import dynamo_callback, has_usual_dispatch, n
 from wavelet._utils._torch.interception import saved_tensor_hooks
 from wavelet._utils._torch.modules import child_table, has_any_hooks, parameter_table
 from wavelet.batch import cost
+from wavelet.tape import aging
 from wavelet.tape.call import OperatorCall
 from wavelet.tape.dispatch import run_lazily
 from wavelet.tape.forward import ForwardPass, ModelState, here
@@ -73,14 +74,17 @@ def _call_outermost(original: _Call, module: nn.Module, model: ModelState, args:
             return original(module, *args, **kwargs)
         finally:
             here.is_idle = False
-    Tape.free_old_weights()
     # A block around the whole call would not be recomputed with the same hints. A cache outlives its forward.
     is_repeatable = saved_tensor_hooks() is None and here.block is None
     shows_all_tokens = kwargs.get("past_key_values") is not None or kwargs.get("output_attentions") is True
     forward = ForwardPass(model, may_pack=is_repeatable and not shows_all_tokens)
-    calls = CallFrame(None, model, module, args, kwargs)
+    tape = here.tape
+    if here.block is None:
+        aging.watch(tape := Tape(forward))
+    if shows_all_tokens:  # or each generated token would unpack an encoder's output again
+        unwrapped(tuple(tensors), {}, "a forward with a cache or with output_attentions")
     try:
-        with inside(forward, calls=calls, **({"tape": Tape(forward)} if here.block is None else {})):
+        with inside(forward, calls=CallFrame(None, model, module, args, kwargs), tape=tape):
             return _rule_for(type(module))(original, module, args, kwargs)
     finally:
         forward.masks.clear()
@@ -108,6 +112,8 @@ def _call_inside(original: _Call, module: nn.Module, args: Any, kwargs: Any) -> 
 
 @lru_cache(maxsize=1024)  # more than any program has classes of modules, and yet a bound for those made at run time
 def _rule_for(kind: type[nn.Module]) -> _Call:
+    if any(base.__name__ == "FSDPModule" for base in kind.__mro__):
+        return _call_sharded
     if issubclass(kind, nn.TransformerEncoder):
         return _call_torchs_encoder
     if kind.__module__ == "transformers.activations" and kind.__name__ in _WRITTEN_OUT_GELUS:
@@ -125,6 +131,14 @@ def _call_plainly(original: _Call, module: nn.Module, args: Any, kwargs: Any) ->
 def _is_unobserved(module: nn.Module) -> bool:
     """Whether a call of the module runs its class's forward, and nothing of the user's."""
     return not any("forward" in vars(inner) or has_any_hooks(inner) for inner in module.modules())
+
+
+def _call_sharded(original: _Call, module: nn.Module, args: Any, kwargs: Any) -> Any:
+    """FSDP2 frees each weight after its use, which a tape would prevent."""
+    with inside(here.forward, tape=None):
+        with without_mode():
+            args, kwargs = unwrapped(args, kwargs, "a module that FSDP shards")
+        return original(module, *args, **kwargs)
 
 
 def _call_torchs_encoder(original: _Call, module: nn.Module, args: Any, kwargs: Any) -> Any:

@@ -10,10 +10,11 @@ from contextlib import ExitStack
 from typing import Any, TypeVar
 
 import psutil
+import torch
 from torch import Tensor, nn
 
 from wavelet._utils._torch.boundaries import Interceptors
-from wavelet._utils._torch.copy_on_write import address_of, num_other_users
+from wavelet._utils._torch.copy_on_write import address_of, end_sharing, make_resizing_safe, num_other_users
 from wavelet._utils._torch.patches import Patch
 from wavelet.tape import boundaries, checkpointing, modules
 from wavelet.tape.forward import ModelState, Switches
@@ -27,7 +28,14 @@ _INTERCEPTORS = Interceptors(
     checkpoint=checkpointing.checkpoint,
     ddp_output=boundaries.pass_through_ddp,
 )
-_PATCH = Patch("tape", _INTERCEPTORS.install)
+
+
+def _install(stack: ExitStack) -> None:
+    _INTERCEPTORS.install(stack)
+    make_resizing_safe(stack)
+
+
+_PATCH = Patch("tape", _install)
 
 
 def optimize(
@@ -111,6 +119,9 @@ def unoptimize(model: _Module) -> _Module:
     _require_module(model)
     for module in model.modules():
         vars(module).pop(modules.MARK, None)
+    for weight in model.parameters():
+        if type(weight) is nn.Parameter and weight.layout is torch.strided:
+            end_sharing(weight)
     return model
 
 

@@ -38,13 +38,20 @@ class Substitute(Tensor):
         """Serve C++ code, which has not asked ``__torch_function__``. Autograd has already taken the wrong edges."""
         kwargs = kwargs or {}
         needs_gradient = any(tensor.requires_grad for tensor in substitutes_in((*args, *kwargs.values())))
-        if needs_gradient and torch.is_grad_enabled() and func is not torch.ops.aten.detach.default:
-            raise LazyTensorError(
-                f"C++ code passes an activation to {name_of(func)} and needs its gradient", cls.switch
-            )
         with enable_reentrant_dispatch():
             args, kwargs = unwrapped(args, kwargs, func)
-        return func(*args, **kwargs)
+        result = func(*args, **kwargs)
+        if needs_gradient and torch.is_grad_enabled() and _has_derivative(func, result):
+            cause = f"C++ code passes an activation to {name_of(func)} and needs its gradient"
+            raise LazyTensorError(cause, cls.switch)
+        return result
+
+
+def _has_derivative(func: Any, result: Any) -> bool:
+    if func is torch.ops.aten.detach.default or func.namespace == "c10d":
+        return False
+    results = result if isinstance(result, (tuple, list)) else [result]
+    return any(isinstance(item, Tensor) and (item.is_floating_point() or item.is_complex()) for item in results)
 
 
 def substitutes_in(values: Iterable[Any]) -> Iterator[Substitute]:

@@ -6,7 +6,6 @@ Only lazy tensors and a running forward hold a tape, so the tape and its copies 
 
 from __future__ import annotations
 
-import weakref
 from collections import deque
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any, NamedTuple
@@ -14,18 +13,11 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from wavelet._utils._torch.ambient import Ambient, never_compiled
-from wavelet._utils._torch.copy_on_write import address_of
 from wavelet.tape.forward import ForwardPass
 from wavelet.tape.held import HeldTensor, HeldTensors, refuse_gradient_after_unseen_write
 from wavelet.tape.parts import KnownPart
 from wavelet.tape.rows import LOCK
 from wavelet.tape.savings import ReplayCause
-
-_MAX_AGE = 4
-"""The forwards for which a tape may hold a private copy of the weights. A loop that keeps its last outputs frees them
-within one step, which may have a few forwards."""
-_KEPT_OUTPUT = "an output that outlived two updates"
-_TAPES_WITH_WEIGHTS: weakref.WeakSet[Tape] = weakref.WeakSet()
 
 
 class Cell:
@@ -76,6 +68,8 @@ class Tape:
         layers: The layers that a replay would repeat, and that should then pause.
         plain_multiplications: What these layers multiply in a replay.
         multiplications: What they have multiplied for the real tokens.
+        weight: One large weight that it holds, if possible a trained one, which shows whether there was an update.
+        num_forwards: The forwards whose entries it has.
     """
 
     def __init__(self, forward: ForwardPass, *, is_recomputation: bool = False) -> None:
@@ -88,8 +82,8 @@ class Tape:
         self.multiplications = [0]  # a list, which waiting rows add to without holding the tape
         self._operands = HeldTensors()
         self._joined_to: Tape | None = None
-        self._weight: HeldTensor | None = None
-        self._age = 0
+        self.weight: HeldTensor | None = None
+        self.num_forwards = 1
 
     def current(self) -> Tape:
         """Return the tape that has this one's entries now."""
@@ -103,11 +97,12 @@ class Tape:
         if other is self:
             return
         self.entries += other.entries
+        self.num_forwards += other.num_forwards
         self.layers += other.layers
         self.plain_multiplications += other.plain_multiplications
         self.multiplications[0] += other.multiplications[0]
-        if other._weight is not None:
-            self._watch(other._weight)
+        if other.weight is not None:
+            self._note_weight(other.weight)
         other.entries = deque()
         other._forget()
         other._joined_to = self
@@ -115,9 +110,13 @@ class Tape:
     def hold(self, tensor: Tensor) -> HeldTensor:
         """Keep an ordinary operand as it is now."""
         held = self._operands.hold(tensor)
-        if (self._weight is None or not self._weight.tensor.requires_grad) and held.is_large_weight:
-            self._watch(held)
+        self._note_weight(held)
         return held
+
+    def live_tensors(self) -> list[Any]:
+        """Return the lazy tensors that still stand for results of the entries."""
+        cells = [cell for entry in self.entries for cell in entry.results if cell is not None]
+        return [tensor for cell in cells if cell.owner is not None and (tensor := cell.owner()) is not None]
 
     @never_compiled(callees_too=True)
     def replay(self, cause: Any) -> None:
@@ -143,29 +142,12 @@ class Tape:
     def _forget(self) -> None:
         self.layers, self.plain_multiplications, self.multiplications = [], 0, [0]
         self._operands.clear()
-        self._weight = None
+        self.weight, self.num_forwards = None, 1
 
-    def _watch(self, weight: HeldTensor) -> None:
-        if self._weight is None:
-            _TAPES_WITH_WEIGHTS.add(self)
-        if self._weight is None or weight.tensor.requires_grad:
-            self._weight = weight
-
-    @staticmethod
-    def free_old_weights() -> None:
-        """Replay the tapes that hold weights of earlier updates, except those of the last, for a few forwards."""
-        copies: dict[Tape, int] = {}
-        for tape in list(_TAPES_WITH_WEIGHTS):
-            weight = tape._weight
-            if weight is not None and weight.copy is not None and address_of(weight.copy) != address_of(weight.tensor):
-                copies[tape] = address_of(weight.copy)
-        youngest = min(copies, key=lambda tape: (tape._age, -tape.forward.number), default=None)
-        for tape, address in copies.items():
-            assert youngest is not None
-            tape._age += 1
-            is_of_same_model = tape.forward.model is youngest.forward.model
-            if tape._age > _MAX_AGE or (is_of_same_model and address != copies[youngest]):
-                tape.replay(_KEPT_OUTPUT)
+    def _note_weight(self, held: HeldTensor) -> None:
+        has_trained_weight = self.weight is not None and self.weight.tensor.requires_grad
+        if not has_trained_weight and held.is_large_weight:
+            self.weight = held
 
 
 def thawed(value: Any, thaw: Callable[[Any], Any]) -> Any:

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
+from typing import Any
+
 import torch
-from torch import Tensor
+from torch import Tensor, UntypedStorage
+
+from wavelet._utils._torch.patches import lend_attribute
 
 
 def address_of(tensor: Tensor) -> int:
@@ -30,3 +35,21 @@ def lazy_clone(tensor: Tensor) -> Tensor | None:
         if not storage.resizable() or is_shared_with_processes or num_other_users(tensor):
             return None
     return tensor._lazy_clone()
+
+
+def end_sharing(tensor: Tensor) -> None:
+    """Give a tensor memory that is its own again. This copies nothing unless a lazy clone still lives."""
+    if torch._C._is_cow_tensor(tensor):  # type: ignore[attr-defined]
+        tensor.data_ptr()
+
+
+def make_resizing_safe(stack: ExitStack) -> None:
+    """Let a storage end its sharing before it is resized, until ``stack`` closes. Torch fails at its next write."""
+    original = UntypedStorage.resize_
+
+    def resize_(storage: UntypedStorage, size: int) -> Any:
+        if storage.device.type != "meta" and storage.resizable() and storage.nbytes():
+            storage.data_ptr()
+        return original(storage, size)
+
+    lend_attribute(stack, UntypedStorage, "resize_", resize_)

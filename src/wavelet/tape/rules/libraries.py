@@ -22,11 +22,16 @@ _WEIGHT_ONLY = frozenset({"Int8Tensor", "NF4Tensor"})
 """The weights of torchao that `torchao_linear` is tested with."""
 
 
-@library_rule("bitsandbytes.MatMul4Bit", "bitsandbytes.MatMul8bitFp", "bitsandbytes.MatMul8bitLt")
+@library_rule("bitsandbytes.MatMul8bitLt")
+def bitsandbytes_in_8_bits(call: OperatorCall, input: Tensor, weight: Tensor, out: Any, bias: Any, state: Any) -> Any:
+    """With a threshold, this product finds its outliers among all tokens."""
+    return None if state.threshold > 0 else bitsandbytes_function(call, input, weight, out, bias, state)
+
+
+@library_rule("bitsandbytes.MatMul4Bit", "bitsandbytes.MatMul8bitFp")
 def bitsandbytes_function(call: OperatorCall, input: Tensor, weight: Tensor, out: Any, bias: Any, state: Any) -> Any:
-    """Multiply with a quantized weight. With a threshold, the 8-bit product finds its outliers among all tokens."""
-    couples_tokens = getattr(state, "threshold", 0) > 0
-    if out is not None or couples_tokens or weight.requires_grad:
+    """Multiply with a quantized weight."""
+    if out is not None or weight.requires_grad:
         return None
     func = call.func
     call.replay_as(func, input, weight, None, bias, copy.copy(state))  # evaluation may convert the layer's own

@@ -1,0 +1,173 @@
+"""Code that does not ask ``__torch_function__`` gets the true tensor, or an error that names the switch."""
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+import wavelet
+
+from .models import IDS, MASK, Encoder, assert_close, assert_same, gradients, of_all, of_real, run, update
+
+
+class Reversed(torch.autograd.Function):
+    forward = staticmethod(lambda ctx, values: values.clone())
+    backward = staticmethod(lambda ctx, gradient: -gradient)
+
+
+def test_a_custom_function_passes_its_gradient_on():
+    assert_same(lambda model: gradients(model, of_real(Reversed.apply(run(model)))), replays=True)
+
+
+def test_an_apply_that_was_bound_before_the_patch_loses_no_gradient(apply=Reversed.apply):
+    def program(model):
+        return gradients(model, of_real(apply(run(model))))
+
+    if isinstance(vars(torch.autograd.Function)["apply"], classmethod) and torch.__version__ < "2.14":
+        assert_same(program, replays=True)
+    else:  # it is then written in C
+        with pytest.raises(wavelet.LazyTensorError, match="without Wavelet's knowledge"):
+            program(wavelet.optimize(Encoder()))
+
+
+def test_a_function_that_repeats_a_module_in_its_backward_gets_the_same_dropout():
+    class Repeating(torch.autograd.Function):
+        @staticmethod
+        def forward(ctx, hidden, block):
+            ctx.block, ctx.state, ctx.hidden = block, torch.get_rng_state(), hidden.detach().requires_grad_()
+            ctx.output = block(hidden).clone()
+            return ctx.output.clone()
+
+        @staticmethod
+        def backward(ctx, gradient):
+            with torch.enable_grad(), torch.random.fork_rng(devices=[]):
+                torch.set_rng_state(ctx.state)
+                again = ctx.block(ctx.hidden)
+            repeated.append((again, ctx.output))
+            return *torch.autograd.grad(again, ctx.hidden, gradient), None
+
+    def call(layer, hidden, mask):
+        return Repeating.apply(hidden, lambda given: nn.functional.dropout(layer(given, mask), 0.5))
+
+    repeated = []
+    of_real(wavelet.optimize(Encoder(dropout=0.3))(IDS, MASK, call)).backward()
+    assert len(repeated) == 2
+    assert_close(*zip(*repeated, strict=True))
+
+
+def test_full_backward_hooks_see_torchs_gradients():
+    def program(model):
+        seen = []
+        model.layers[1].merge.register_full_backward_hook(lambda _, inputs, outputs: seen.append([*inputs, *outputs]))
+        return gradients(model, of_real(run(model))), seen
+
+    assert_same(program)
+
+
+@pytest.mark.filterwarnings("ignore:`torch.jit.*:DeprecationWarning")
+def test_torchscript_gets_true_tensors():
+    def program(model):
+        unit = torch.jit.CompilationUnit("def pool(hidden):\n    return hidden.sin().mean()\n")
+        return gradients(model, unit.pool(run(model)) + of_real(torch.jit.script(nn.Linear(40, 3))(run(model))))
+
+    assert_same(program, replays=True)
+
+
+def test_constructors_in_cpp_get_true_values():
+    def program(model):
+        outputs = run(model)
+        with pytest.warns(UserWarning, match="copy construct"):
+            copied = torch.tensor(outputs)
+        return copied, torch.tensor([outputs.detach()[1, -1, 0]]), torch.as_tensor(run(model).detach(), dtype=torch.float64)
+
+    assert_same(program, replays=True)
+
+
+def test_a_transform_of_an_output_that_would_lose_its_gradient_is_refused():
+    with pytest.raises(wavelet.LazyTensorError, match=r"C\+\+ code passes .* Pass skip=False"):
+        torch.vmap(torch.sin)(run(wavelet.optimize(Encoder())))
+
+
+def test_a_transform_around_the_model_is_left_to_torch():
+    plain = Encoder()
+    by_weights = torch.func.grad(lambda weights: of_real(torch.func.functional_call(plain, weights, (IDS, MASK))))
+    wanted = by_weights(dict(plain.named_parameters()))
+    wavelet.optimize(plain)
+    assert_close(by_weights(dict(plain.named_parameters())), wanted)
+
+
+class TorchsEncoder(nn.Module):
+    def __init__(self, batch_first):
+        super().__init__()
+        self.words, self.batch_first = nn.Embedding(40, 32), batch_first
+        layer = nn.TransformerEncoderLayer(32, 2, 48, 0.0, batch_first=batch_first)
+        self.layers = nn.TransformerEncoder(layer, 2, enable_nested_tensor=batch_first)
+        self.entry = nn.Linear(32, 32)
+
+    def forward(self, ids, mask):
+        hidden = self.entry(self.words(ids if self.batch_first else ids.t()))
+        hidden = self.layers(hidden, src_key_padding_mask=mask == 0)
+        return hidden if self.batch_first else hidden.transpose(0, 1)
+
+
+@pytest.mark.parametrize("batch_first", [False, True])
+def test_torchs_encoder_skips_in_training(batch_first):
+    savings = assert_same(lambda model: gradients(model, of_real(run(model))), lambda: TorchsEncoder(batch_first), replays=False)
+    assert savings.computed == pytest.approx(MASK.float().mean())
+
+
+@pytest.mark.filterwarnings("ignore:The PyTorch API of nested tensors")
+def test_torchs_encoder_keeps_its_zeros_in_evaluation():
+    assert_same(torch.no_grad()(lambda model: run(model.eval()).mean(1)), lambda: TorchsEncoder(True))
+
+
+class WithUnusedHead(Encoder):
+    def __init__(self, returns_more):
+        super().__init__()
+        self.returns_more = returns_more
+        self.unused, self.side = nn.Linear(3, 3), nn.Linear(40, 3)
+
+    def forward(self, *args):
+        outputs = super().forward(*args)
+        ignored = {"ignored": self.side(outputs), "first": self.side(outputs[:, 0])} if self.returns_more else {}
+        return {"outputs": outputs, **ignored}
+
+
+@pytest.mark.parametrize("option", ["find_unused_parameters", "static_graph"])
+@pytest.mark.parametrize("loss", [of_real, of_all])
+def test_ddp_finds_the_graph_of_the_rows(group_of_one, option, loss):
+    def program(model):
+        wrapped = DistributedDataParallel(model, **{option: True})
+        for _ in range(3):
+            update(model)
+            loss(run(wrapped)["outputs"]).backward()
+        return gradients(model)
+
+    assert_same(program, lambda: WithUnusedHead(option == "find_unused_parameters"), replays=loss is of_all)
+
+
+def test_a_collective_gets_an_embedding_that_has_a_gradient(group_of_one):
+    def program(model):
+        first = run(model)[:, 0].contiguous()
+        gathered, outputs = [torch.zeros_like(first)], run(model)
+        torch.distributed.all_gather(gathered, first)
+        torch.distributed.all_reduce(outputs)
+        return gathered, outputs
+
+    assert_same(program)
+
+
+def test_a_sharded_model_gets_the_kernels_and_holds_no_weights(group_of_one):
+    from torch.distributed.fsdp import fully_shard
+
+    results = []
+    for prepare in (lambda model: model), wavelet.optimize:
+        torch.manual_seed(0)
+        model = prepare(Encoder())
+        for module in (*model.layers, model):
+            fully_shard(module, mesh=torch.distributed.device_mesh.init_device_mesh("cpu", (1,)))
+        of_real(run(model)).backward()
+        results.append({name: gradient.full_tensor() for name, gradient in gradients(model).items()})
+    assert_close(*results)
+    savings = wavelet.savings(model)
+    assert (savings.forwards, savings.computed, savings.replays.total()) == (1, 1, 0)

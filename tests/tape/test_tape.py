@@ -1,0 +1,283 @@
+"""A late operator gets the operands and the settings that it had, and a tape holds no memory for long."""
+
+import gc
+import sys
+import threading
+import weakref
+
+import numpy
+import pytest
+import torch
+from torch import nn
+from torch.autograd import forward_ad
+from torch.utils._python_dispatch import TorchDispatchMode
+
+import wavelet
+from wavelet._utils._torch.copy_on_write import address_of
+from wavelet.tape.tape import Tape
+
+from .models import REAL, Encoder, assert_same, gradients, of_all, of_real, run, update
+
+
+def wide():
+    """Its weights are large enough to be cloned lazily."""
+    return Encoder(128)
+
+
+def free_and_refill(weight):
+    saved = weight.detach().clone()
+    weight.untyped_storage().resize_(0)
+    weight.untyped_storage().resize_(saved.nbytes)
+    weight.data.copy_(saved + 1)
+
+
+CHANGES = {
+    "in place": lambda weight: weight.detach().mul_(2),
+    "through data": lambda weight: weight.data.mul_(2),
+    "through numpy": lambda weight: weight.detach().numpy().fill(0),
+    "replaced": lambda weight: setattr(weight, "data", torch.zeros(3)),
+    "transposed": lambda weight: setattr(weight, "data", weight.data.t()),
+    "cast": lambda weight: setattr(weight, "data", weight.data.double()),
+    "freed": lambda weight: weight.untyped_storage().resize_(0),
+    "refilled": free_and_refill,
+}
+
+
+@pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
+@pytest.mark.parametrize("make", [Encoder, wide])
+def test_a_late_read_gets_the_weights_of_the_forward(change, make):
+    def program(model):
+        outputs = run(model)
+        change(model.head.weight)
+        change(model.layers[0].merge.weight)
+        return outputs[:, 0].clone(), outputs
+
+    assert_same(program, make)
+
+
+@pytest.mark.parametrize("share", [torch.Tensor.numpy, numpy.from_dlpack])
+def test_an_earlier_foreign_view_writes_the_weight_alone_and_follows_it(share):
+    def program(model):
+        view = share(model.head.weight.detach())
+        of_real(outputs := run(model)).backward()
+        update(model)
+        view *= 2
+        return outputs, model.head.weight, torch.tensor(view.copy())
+
+    assert_same(program, wide)
+
+
+def test_weights_in_shared_memory_stay_there():
+    def program(model):
+        of_real(outputs := run(model.share_memory())).backward()
+        update(model)
+        return outputs, model.head.weight.is_shared()
+
+    assert_same(program, wide)
+
+
+def test_a_resized_or_sparse_operand():
+    def program(model):
+        scale = torch.ones(5000, 40)
+        scaled = run(model).detach() @ scale.t()
+        scale.resize_(6000, 40).fill_(2)
+        return scaled, run(model).detach().flatten(0, 1) @ torch.eye(40).to_sparse()
+
+    assert_same(program)
+
+
+def test_a_weight_that_was_frozen_in_the_forward_gets_no_gradient():
+    def program(model):
+        model.head.requires_grad_(False)
+        outputs = run(model)
+        model.head.requires_grad_(True)
+        return gradients(model, of_real(outputs) + of_all(outputs))
+
+    assert_same(program, wide)
+
+
+def test_an_operand_that_autograd_does_not_need_may_change_before_the_backward():
+    def program(model):
+        offset = model.head.bias * 2
+        outputs = run(model) + offset
+        offset += 1
+        return gradients(model, of_real(outputs) + of_all(outputs) + offset.sum())
+
+    assert_same(program)
+
+
+@pytest.mark.parametrize("is_frozen", [False, True])
+def test_an_unseen_write_before_a_late_operator_refuses_the_backward(is_frozen):
+    model = wavelet.optimize(wide())
+    model.head.requires_grad_(not is_frozen)
+    outputs = run(model)
+    model.head.weight.data.mul_(2)
+    with pytest.raises(wavelet.LazyTensorError, match=r"written through \.data"):
+        of_real(outputs).backward()
+
+
+def test_pretrained_weights_leave_their_file_once_unless_something_shares_them(tmp_path):
+    if sys.platform != "linux":
+        pytest.skip("only Linux says which memory is a mapped file")
+    torch.save(wide().state_dict(), tmp_path / "weights.pt")
+    model, array = wide(), numpy.ones((128, 128), numpy.float32)
+    model.load_state_dict(torch.load(tmp_path / "weights.pt", mmap=True), assign=True)
+    model.layers[0].merge.weight = nn.Parameter(torch.from_numpy(array))
+    view = model.layers[1].merge.weight.detach()
+    wavelet.optimize(model)
+    assert model.head.weight.untyped_storage().resizable()
+    assert address_of(model.layers[0].merge.weight) == array.ctypes.data
+    assert address_of(model.layers[1].merge.weight) == address_of(view)
+
+
+def test_a_replay_has_the_settings_of_the_forward():
+    class WithoutTanh(TorchDispatchMode):
+        def __torch_dispatch__(self, func, types, args=(), kwargs=None):
+            return args[0].clone() if func is torch.ops.aten.tanh.default else func(*args, **(kwargs or {}))
+
+    def program(model):
+        with torch.inference_mode():
+            inferred = run(model)
+        divided, observed, trained = (run(model) > 0).long() / 3, run(model).detach(), run(model)
+        torch.set_default_dtype(torch.float64)
+        try:
+            divided.sum()
+        finally:
+            torch.set_default_dtype(torch.float32)
+        with WithoutTanh():
+            spread = observed.std(1)
+        with torch.no_grad(), torch.autocast("cpu"):
+            trained.sum()
+        return inferred, inferred.is_inference(), divided, spread, gradients(model, of_all(trained))
+
+    assert_same(program, replays=True)
+
+
+def test_a_late_read_leaves_autocasts_cache_alone():
+    def program(model):
+        with torch.autocast("cpu"), torch.no_grad():
+            target = run(model)
+        with torch.autocast("cpu"):
+            loss = of_all(target.float()) * of_real(run(model).float())
+        return gradients(model, loss)
+
+    assert_same(program, tolerance=3e-2)
+
+
+def test_a_forward_derivative_of_a_zero_gate_reads_the_padding():
+    def program(model):
+        outputs = run(model).detach().sum(-1)
+        with forward_ad.dual_level():
+            return forward_ad.unpack_dual(outputs * forward_ad.make_dual(REAL.float(), torch.ones(REAL.shape))).tangent
+
+    assert_same(program, replays=True)
+
+
+def test_an_interrupted_replay_goes_on_at_the_next_read(monkeypatch):
+    def program(model):
+        outputs, calls = run(model), []
+
+        def interrupt_once(*args, original=torch.layer_norm):
+            calls.append(None)
+            if len(calls) == 2:
+                raise KeyboardInterrupt
+            return original(*args)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(torch, "layer_norm", interrupt_once)
+            try:
+                of_all(outputs)
+            except KeyboardInterrupt:
+                pass
+        assert len(calls) == (0 if type(outputs) is torch.Tensor else 2)
+        return gradients(model, of_all(outputs))
+
+    assert_same(program, replays=True)
+
+
+def test_threads_that_read_at_once_replay_once():
+    def program(model):
+        outputs, results, barrier = run(model), {}, threading.Barrier(3)
+
+        def read(loss):
+            barrier.wait()
+            results[loss.__name__] = loss(outputs)
+
+        threads = [threading.Thread(target=read, args=[loss]) for loss in (of_all, of_real, torch.std)]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+        return [results[name] for name in ("of_all", "of_real", "std")]
+
+    assert assert_same(program).replays.total() == 1
+
+
+def test_a_tape_ends_with_its_tensors_and_then_costs_no_copy():
+    model = wavelet.optimize(wide())
+    gc.disable()
+    try:
+        outputs = run(model)
+        tape, address = weakref.ref(outputs.tape), address_of(model.head.weight)
+        loss = of_real(outputs)
+        del outputs
+        assert tape() is None
+        loss.backward()
+        update(model)
+    finally:
+        gc.enable()
+    assert address_of(model.head.weight) == address
+
+
+def num_live_tapes(tensors):
+    return len({id(tensor.tape.current()) for tensor in tensors if type(tensor) is not torch.Tensor and tensor.tape.current().entries})
+
+
+def test_a_loop_that_keeps_its_last_outputs_never_replays():
+    model, tapes = wavelet.optimize(wide()), weakref.WeakSet[Tape]()
+    for _ in range(12):
+        first = run(model)
+        second = run(model)
+        tapes |= {first.tape, second.tape}
+        (of_real(first) + of_real(second)).backward()
+        update(model)
+    assert len(tapes) == 2
+    assert not wavelet.savings(model).replays
+
+
+def test_outputs_that_are_kept_over_updates_hold_at_most_one_old_copy_of_the_weights():
+    def program(model):
+        kept = []
+        for _ in range(16):
+            of_real(outputs := run(model)).backward()
+            kept.append(outputs.detach())
+            assert num_live_tapes(kept) <= 2
+            update(model)
+        return kept
+
+    assert_same(program, wide, replays=True, tolerance=1e-3)
+
+
+@pytest.mark.parametrize("joins", [False, True])
+def test_an_evaluation_that_collects_its_predictions_holds_few_tapes(joins):
+    @torch.no_grad()
+    def program(model):
+        kept = []
+        for _ in range(30):
+            kept.append(run(model).amax(-1))
+            kept = [torch.cat(kept)] if joins else kept
+            lazies = [tensor for tensor in kept if type(tensor) is not torch.Tensor and tensor.cell.value is None]
+            assert sum(tape.num_forwards for tape in {tensor.tape.current() for tensor in lazies}) <= 9
+        return kept
+
+    assert_same(program, replays=True)
+
+
+def test_collected_selections_let_go_of_their_tapes_without_a_replay():
+    @torch.no_grad()
+    def program(model):
+        kept = [run(model)[:, 0] for _ in range(30)]
+        assert num_live_tapes(kept) <= 9
+        return kept
+
+    assert_same(program, replays=False)
