@@ -25,8 +25,8 @@ from wavelet.devices.attention.problem import Ranges
 from wavelet.devices.attention.speed import is_faster
 from wavelet.devices.convolutional import algorithms
 from wavelet.devices.convolutional.sliding_windows import SquareWindow
+from wavelet.devices.convolutional.strides import with_usual_strides
 from wavelet.jobs.data.names import Columns
-from wavelet.optimizations.kernels.layout.strides import with_usual_strides
 from wavelet.tools.cli import app, diagnoses
 
 

@@ -32,7 +32,7 @@ MUTANTS = [
     ),
     Mutant(
         "layout-asked-for",
-        "optimizations/kernels/layout/safe.py",
+        "devices/convolutional/safe.py",
         ' or "memory_format" in kwargs',
         "",
         f"{USE}[a layout of the user's]",

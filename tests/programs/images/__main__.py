@@ -2,7 +2,7 @@
 
 Each program runs through all front ends that are named. Without any, the programs take the four in turn. The command
 fails if one differs without a warning, raises or crashes. The name ``evaluation`` runs them through
-`wavelet.Evaluator`.
+`wavelet.Evaluator`, and ``optimize`` through `wavelet.optimize` in a plain loop.
 """
 
 import os

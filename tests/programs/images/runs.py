@@ -16,9 +16,9 @@ import torch
 import wavelet
 from tests.programs.front_ends import FRONT_ENDS
 from wavelet.batch import cost
-from wavelet.optimizations.kernels.convolutional import operators
+from wavelet.devices.convolutional import calls
 
-from . import stages
+from . import late, stages
 from .losses import ImageMetric, Loss
 from .program import Program
 
@@ -77,7 +77,8 @@ class Training:
         extras = {}
         if front_end == "lightning" and self.program.metric:
             extras["metric"] = ImageMetric(self.program.metric, _returns_contiguous_images(self.program))
-        logs, self.schedules = FRONT_ENDS[front_end](self, options, **extras)
+        train = late.train if front_end == "optimize" else FRONT_ENDS[front_end]
+        logs, self.schedules = train(self, options, **extras)
         for number, entry in enumerate(logs):
             for name, value in entry.items():
                 self._note(f"{name} in log {number}", torch.as_tensor(value))
@@ -154,7 +155,7 @@ def _settings_for(program):
     torch.set_num_threads(program.threads)
     with (
         mock.patch.multiple(cost, MIN_WORK=1000, MAX_MICROBATCHES=2),
-        mock.patch.multiple(operators, _WORK_PER_ELEMENT=0.5, _WORK_PER_NORMALIZED_ELEMENT=1),
+        mock.patch.multiple(calls, WORK_PER_ELEMENT=0.5, WORK_PER_NORMALIZED_ELEMENT=1),
     ):
         yield
 
@@ -188,20 +189,31 @@ def _compare(front_end, program):
                 differences = {name: text for name, text in differences.items() if name in repeated}
                 excuse = "rounding flips a kink"
 
-    batches_per_schedule = len(program.sizes) // len(schedules)  # the Trainer reports only each update's last one
-    steps = range(batches_per_schedule - 1, len(program.sizes), batches_per_schedule)
-    late = [schedule for step, schedule in zip(steps, schedules, strict=True) if step in program.late_large_steps()]
-    slow = [schedule for schedule in late if "fast convolutions" not in schedule.rewritten]
-    outcome = Outcome(keeps_kernels=not slow, reason=(slow or late)[0].reason)
+    outcome = _outcome_of_optimize(program, schedules) if front_end == "optimize" else _outcome(program, schedules)
     if not differences:
         return outcome._replace(excuse=excuse)
     name, text = next(iter(differences.items()))
     return outcome._replace(failure="differs", details=f"{name}: {text}, and {len(differences) - 1} more values")
 
 
+def _outcome(program, schedules):
+    batches_per_schedule = len(program.sizes) // len(schedules)  # the Trainer reports only each update's last one
+    steps = range(batches_per_schedule - 1, len(program.sizes), batches_per_schedule)
+    large = [schedule for step, schedule in zip(steps, schedules, strict=True) if step in program.late_large_steps()]
+    slow = [schedule for schedule in large if "fast convolutions" not in schedule.rewritten]
+    return Outcome(keeps_kernels=not slow, reason=(slow or large)[0].reason)
+
+
+def _outcome_of_optimize(program, kernels):
+    slow = [step for step in program.late_large_steps() if "fast convolutions" not in kernels[step]]
+    return Outcome(keeps_kernels=not slow, reason=f"step {slow[0]} has run no fast convolution" if slow else "")
+
+
 def _compare_on(dataset, front_end, program):
     """Return the schedules, the differences that float64 confirms, and the excuse if it had to be asked."""
-    options = {"fast_dropout": False} if program.has_any({"dropout"}) else {}  # it draws other masks by design
+    # The fast dropout draws other masks by design. The engine has none in place.
+    has_fast_dropout = program.has_any({"dropout", "dropout in place"} if front_end == "optimize" else {"dropout"})
+    options = {"fast_dropout": False} if has_fast_dropout else {}
     plain = Training(program, dataset).run(front_end)
     ours = Training(program, dataset, plain).run(front_end, options)
     differences = ours.differences_from(plain)

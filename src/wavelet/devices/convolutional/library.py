@@ -11,6 +11,7 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
+from wavelet._utils._torch.copy_on_write import address_of
 from wavelet.devices.building import LoadedKernel, load_kernel
 
 _FOLDER = Path(__file__).parent
@@ -66,8 +67,14 @@ class ImageLibrary(ABC):
         return self._trial()
 
     def _run(self, operation: int, **fields: Any) -> Any:
-        """Run an operation of the kernel, and return its ``Call`` struct. Fields that are left out are zero."""
-        values = {name: value if isinstance(value, _NO_TENSORS) else value.data_ptr() for name, value in fields.items()}
+        """Run an operation of the kernel, and return its ``Call`` struct. Fields that are left out are zero.
+
+        No tensor is asked for write access, which would copy a weight that a tape holds. So a result must be new, or
+        be passed as its ``data_ptr()``.
+        """
+        values = {
+            name: value if isinstance(value, _NO_TENSORS) else address_of(value) for name, value in fields.items()
+        }
         call = self.structure(torch.get_num_threads(), self._kernel.run_on_threads, None, operation, **values)
         if num_floats := self._kernel.workspace_size(ctypes.byref(call)):
             workspace = torch.empty(num_floats, dtype=torch.float32, device=_CPU)

@@ -111,7 +111,7 @@ class NativeNormalization(ImageLibrary):
         """Apply a SiLU to channels-last values that have the shape of ``norm.images``."""
         assert values.is_contiguous(memory_format=torch.channels_last), "the kernel would write to other elements"
         output = values if in_place else empty_images(*values.shape)
-        self._pass_over(_APPLY_SILU, norm, values, output=output)
+        self._pass_over(_APPLY_SILU, norm, values, output=output.data_ptr())
         return output
 
     def clamp(self, norm: Normalization, values: Tensor, bounds: Bounds, *, in_place: bool) -> tuple[Tensor, Tensor]:
@@ -120,7 +120,8 @@ class NativeNormalization(ImageLibrary):
         output = values if in_place else empty_images(*values.shape)
         segments, rows, channels = _sizes_of(norm)
         passed = values.new_empty((segments, math.ceil(rows / _ROWS_PER_WORD), channels), dtype=torch.int32)
-        self._pass_over(_CLAMP, norm, values, output=output, passed=passed, lowest=bounds[0], highest=bounds[1])
+        lowest, highest = bounds
+        self._pass_over(_CLAMP, norm, values, output=output.data_ptr(), passed=passed, lowest=lowest, highest=highest)
         return output, passed
 
     def gradients(

@@ -76,6 +76,14 @@ class NativeWindows(ImageLibrary):
         self._slide(_DIFFERENTIATE_POOL, shape, window, **operands, grad_input=grad_input)
         return grad_input
 
+    @staticmethod
+    def pool_indices(winners: Tensor, shape: Sequence[int], window: SquareWindow) -> Tensor:
+        """Return the indices of ``F.max_pool2d``, given the ``winners`` that `pool` has found in images of a shape."""
+        _, channels, _, width = shape
+        taps = winners[..., :channels].permute(0, 3, 1, 2).long()
+        tops, lefts = (torch.arange(side, device="cpu") * window.stride - window.padding for side in taps.shape[2:])
+        return ((tops[:, None] + taps // window.size) * width + lefts + taps % window.size).contiguous()
+
     def unfold(self, images: Tensor, window: SquareWindow) -> Tensor:
         """Return images in which each pixel holds a window of size 3, in the order of a weight's row."""
         output = empty_images(len(images), images.size(1) * window.size**2, *window.output_sides(images.shape))

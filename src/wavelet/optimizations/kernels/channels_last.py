@@ -5,7 +5,7 @@ is known to be safe with it:
 
 1. A large convolution converts a copy of its input, and from then on so does a large normalization. The result is
    *private*: it has our layout, and not the plain loop's.
-2. The result of a safe operator on private images is private too. `layout/safe.py` lists those.
+2. The result of a safe operator on private images is private too. `devices/convolutional/safe.py` lists those.
 3. Before any other code gets a private tensor, the tensor is restored: its memory is replaced by a copy with the usual
    strides. So is each private tensor that is still held where a checkpointed block begins or ends, and where the
    forward ends.
@@ -39,11 +39,12 @@ from wavelet._utils.attributes import replaced_attributes
 from wavelet._utils.blame import delegate
 from wavelet.batch import cost
 from wavelet.decisions.refusal import Code, Feature, Refusal
+from wavelet.devices.convolutional import calls
+from wavelet.devices.convolutional.safe import COMBINING, SPLITS, SUMS, is_safe_call
+from wavelet.devices.convolutional.strides import has_usual_order, is_channels_last, with_usual_strides
 from wavelet.model.graph import Graph
 from wavelet.optimizations.kernels.interface import Handler, Kernel
 from wavelet.optimizations.kernels.layout.nodes import Gradients, PrivateNodes
-from wavelet.optimizations.kernels.layout.safe import COMBINING, SPLITS, SUMS, is_safe_call
-from wavelet.optimizations.kernels.layout.strides import has_usual_order, is_channels_last, with_usual_strides
 from wavelet.optimizations.kernels.layout.tensors import PrivateTensors
 from wavelet.optimizations.kernels.own_results import OwnResults
 from wavelet.optimizations.kernels.reasons import against_image_kernels, against_precision
@@ -57,16 +58,8 @@ _UNSEEN = "the forward passes an activation to code that Wavelet cannot see ({})
 _CONVERTING = frozenset({torch.conv2d, F.batch_norm, F.group_norm})
 _SETTINGS = frozenset({int, float, bool, str, type(None)})
 """The types of most arguments. ``isinstance`` is slow to find that a value is not a tensor."""
-_MIN_WORK = 100
-"""The least work of a convolution that is converted, in `cost.MIN_WORK`. It must pay for the conversion."""
-_MIN_WORK_PER_THREAD = 24
-"""A convolution must also pay for its serial Python time. This is an estimate, in which a layer's kernels save
-a third of its forward and backward at 80 GFLOPS for each thread, and their calls take 0.45 ms. That is half of what
-a convolution with its normalization was measured to take, since the normalization has a threshold of its own."""
 MIN_CHANNELS = 32
 """A model needs two convolutions with so many output channels. Narrower ones would only be rounded worse."""
-_MIN_CONVERTED_CHANNELS = 16
-"""The fewest output channels of a converted layer. Its small input costs less to copy than a later layer's would."""
 _TOO_SMALL = Refusal(Code.TOO_LITTLE_TO_SKIP, "no convolution has had enough channels and work for so many threads")
 _OWN_LAYOUT = Refusal(Code.NOT_FASTER, "the images or the weights are channels-last already, or are permuted")
 _UNSAFE_CALL = Refusal(Code.TOO_LITTLE_TO_SKIP, "torch's own kernel for its convolutions is not safe in that layout")
@@ -222,7 +215,7 @@ class ChannelsLast(Kernel):
         num_pixels = images.numel() // images.size(1)
         work = 2 * num_pixels * weight_shape.numel()  # a multiplication and an addition for each pixel and weight
         is_large = self._ledger.is_bounded or work >= _least_work()  # a budget measures one size for all others
-        gains = len(weight_shape) == 4 and weight_shape[0] >= _MIN_CONVERTED_CHANNELS and is_large
+        gains = len(weight_shape) == 4 and weight_shape[0] >= calls.MIN_CONVERTED_CHANNELS and is_large
         if not gains:
             self._decline(func, _TOO_SMALL)
         return gains
@@ -283,7 +276,7 @@ class ChannelsLast(Kernel):
 
 def _least_work() -> float:
     """Return the least work at which a convolution is converted, given the current number of intra-op threads."""
-    return max(_MIN_WORK, _MIN_WORK_PER_THREAD * torch.get_num_threads()) * cost.MIN_WORK
+    return calls.least_converted_work() * cost.MIN_WORK
 
 
 def _is_in_dispatch_mode() -> bool:

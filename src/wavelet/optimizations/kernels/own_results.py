@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from wavelet.decisions.refusal import Feature
-from wavelet.optimizations.kernels.layout.strides import is_channels_last, with_usual_strides
+from wavelet.devices.convolutional.strides import is_channels_last, with_usual_strides
 from wavelet.optimizations.ledger import Ledger
 
 TOLERANCE = 1e-4

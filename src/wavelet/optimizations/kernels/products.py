@@ -23,6 +23,7 @@ from wavelet._utils._torch.lookups import AwaitsUpdate
 from wavelet._utils._torch.modules import own_parameter
 from wavelet._utils._torch.tensors import is_plain_memory
 from wavelet.decisions.refusal import Code, Feature, Refusal
+from wavelet.devices.convolutional.calls import are_large_filters
 from wavelet.devices.products import selection, split
 from wavelet.devices.products.calls import (
     MIN_FEATURES,
@@ -58,7 +59,7 @@ class FastProducts(Kernel):
         weights = [own_parameter(layer, "weight") for layer in modules if not isinstance(layer, nn.Embedding)]
         if any(map(_is_large_matrix, weights)):
             return True
-        return selection.uses_tiles() and any(map(_are_large_filters, weights))
+        return selection.uses_tiles() and any(map(are_large_filters, weights))
 
     def handlers(self) -> dict[Any, Handler]:
         return dict.fromkeys((F.linear, torch.addmm), partial(self.multiply, self._ledger))
@@ -81,7 +82,7 @@ class FastProducts(Kernel):
     @staticmethod
     def tiles_for_convolution(ledger: Ledger, weight: Tensor) -> split.SplitProduct | None:
         """Return the kernel for AMX and record its use, if a convolution that is a product may use it."""
-        if FastProducts.feature not in ledger.parts or not selection.uses_tiles() or not _are_large_filters(weight):
+        if FastProducts.feature not in ledger.parts or not selection.uses_tiles() or not are_large_filters(weight):
             return None
         if ledger.is_bounded and processor.current().rounding_of_float32("matmul") is not None:
             return None  # refused values would go to torch's convolution, whose memory the budget has not measured
@@ -133,13 +134,6 @@ def _is_large_matrix(weight: Any) -> bool:
     if not is_ordinary or weight.dtype != torch.float32:
         return False
     return bool(weight.dim() == 2 and min(weight.shape) >= MIN_FEATURES)
-
-
-def _are_large_filters(weight: Any) -> bool:
-    """Whether a value is the weight of a 2-D convolution that is large as a matrix, with a row for each filter."""
-    if not isinstance(weight, Tensor) or weight.dim() != 4:
-        return False
-    return min(len(weight), weight.shape[1:].numel()) >= MIN_FEATURES
 
 
 def _is_float32(tensor: Tensor) -> bool:

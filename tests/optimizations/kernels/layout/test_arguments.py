@@ -14,9 +14,9 @@ from torch.nn import functional as F
 
 from tests.support.processes import completed
 from wavelet.devices import allocator
+from wavelet.devices.convolutional.safe import is_safe_call
 from wavelet.model.graph import Graph
 from wavelet.optimizations.kernels import channels_last
-from wavelet.optimizations.kernels.layout.safe import is_safe_call
 from wavelet.optimizations.kernels.registry import prepare_backward
 from wavelet.optimizations.ledger import CHANNELS_LAST, IMAGE_KERNELS, Ledger
 from wavelet.optimizations.skipping.mode import Rewriting
@@ -77,7 +77,7 @@ def results_of(call, shape, *weight_shapes, ledger=None):
 
 def compare_all(cases):
     assert not allocator.pool_in_use()
-    channels_last._MIN_CONVERTED_CHANNELS = 1
+    channels_last.calls.MIN_CONVERTED_CHANNELS = 1
     torch.set_num_threads(4)
     with as_large_model():
         for case in cases():

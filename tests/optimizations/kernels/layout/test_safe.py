@@ -9,9 +9,9 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from wavelet.decisions.refusal import Feature
+from wavelet.devices.convolutional.safe import SAFE
 from wavelet.model.graph import Graph
 from wavelet.optimizations.kernels import channels_last
-from wavelet.optimizations.kernels.layout.safe import SAFE
 from wavelet.optimizations.kernels.registry import prepare_backward
 from wavelet.optimizations.ledger import CHANNELS_LAST, Ledger
 from wavelet.optimizations.skipping.mode import Rewriting
@@ -169,7 +169,7 @@ def with_unambiguous_gradient(read):
 @pytest.mark.parametrize("func", sorted(SAFE, key=name_of), ids=name_of)
 def test_a_safe_operator_is_the_plain_loops(func, monkeypatch):
     monkeypatch.setattr(channels_last, "MIN_CHANNELS", 1)
-    monkeypatch.setattr(channels_last, "_MIN_CONVERTED_CHANNELS", 1)
+    monkeypatch.setattr("wavelet.devices.convolutional.calls.MIN_CONVERTED_CHANNELS", 1)
     calls = CALLS.get(func.__name__, [given()])
     cases = itertools.chain(
         itertools.product(enumerate(calls), SHAPES, (None, "images", "weights"), [False], READERS),

@@ -18,9 +18,10 @@ from torch.nn import functional as F
 from wavelet._utils._torch.autograd import SelfContainedFunction
 from wavelet._utils._torch.tensors import is_plain_memory
 from wavelet.devices.convolutional.algorithms import DirectSum
+from wavelet.devices.convolutional.fusion import Activation, Normalized, normalize_in_torch
 from wavelet.devices.convolutional.library import channels_last
 from wavelet.devices.convolutional.native import ImageKernels
-from wavelet.devices.convolutional.normalization import UNBOUNDED, Bounds, Normalization, NormSettings, Unnormalized
+from wavelet.devices.convolutional.normalization import Normalization, Unnormalized
 from wavelet.devices.convolutional.sliding_windows import SquareWindow
 from wavelet.optimizations.kernels.own_results import OwnResults, Results
 
@@ -30,33 +31,6 @@ class KernelRun(NamedTuple):
 
     kernels: ImageKernels
     audit: OwnResults | None
-
-
-class Activation(NamedTuple):
-    """A ReLU with these bounds, or SiLU. By default it changes nothing."""
-
-    bounds: Bounds = UNBOUNDED
-    is_silu: bool = False
-
-
-IDENTITY, RELU, SILU = Activation(), Activation((0.0, math.inf)), Activation(is_silu=True)
-
-
-class Normalized(NamedTuple):
-    """How a tensor was computed: a normalization, then an optional added residual, and then an activation."""
-
-    norm: Normalization
-    residual: Tensor | None = None
-    activation: Activation = IDENTITY
-
-    def operands(self) -> tuple[Tensor | None, ...]:
-        """Return the operands that may get a gradient."""
-        return self.norm.images, self.norm.weight, self.norm.bias, self.residual
-
-    def compute(self, kernels: ImageKernels) -> Tensor:
-        """Compute the normalization and its activation. There must be no residual."""
-        bounds, is_silu = self.activation
-        return kernels.normalization.normalize(self.norm, bounds, has_silu=is_silu)
 
 
 class FastNormalization(SelfContainedFunction):
@@ -188,17 +162,6 @@ class FastMaxPool(SelfContainedFunction):
     @staticmethod
     def backward(ctx: Any, gradient: Tensor | None) -> Results:
         return None if gradient is None else ctx.gradient_of(_readable(gradient), *_saved(ctx)), None, None
-
-
-def normalize_in_torch(
-    settings: NormSettings, images: Tensor, weight: Any, bias: Any, mean: Any, variance: Any
-) -> Tensor:
-    """Return torch's result. ``mean`` and ``variance`` are used only by a BatchNorm with fixed statistics."""
-    if settings.groups is not None:
-        return F.group_norm(images, settings.groups, weight, bias, settings.epsilon)
-    if not settings.is_fixed:
-        mean = variance = None
-    return F.batch_norm(images, mean, variance, weight, bias, training=not settings.is_fixed, eps=settings.epsilon)
 
 
 def _reference_for(activation: Activation, values: Tensor) -> Tensor:

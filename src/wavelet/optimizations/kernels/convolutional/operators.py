@@ -9,7 +9,6 @@ straight to ``x``, the shortcut and the BatchNorm's parameters, and keeps only `
 
 from __future__ import annotations
 
-import math
 from typing import Any
 
 import torch
@@ -18,30 +17,33 @@ from torch.nn import functional as F
 
 from wavelet._utils._torch.autograd import node_number
 from wavelet._utils._torch.interception import apply_own
-from wavelet._utils._torch.tensors import is_plain_memory
 from wavelet._utils.blame import delegate
 from wavelet.batch import cost
 from wavelet.decisions.refusal import Code, Feature, Refusal
+from wavelet.devices.convolutional import calls
 from wavelet.devices.convolutional.algorithms import DirectSum, Pointwise, algorithm_for, bounded_algorithm_for
-from wavelet.devices.convolutional.native import image_kernels
-from wavelet.devices.convolutional.normalization import Normalization, NormSettings
-from wavelet.devices.convolutional.sliding_windows import SquareWindow
-from wavelet.optimizations.kernels.channels_last import GET_NODE, GRADIENT_ACCESS
-from wavelet.optimizations.kernels.convolutional.functions import (
+from wavelet.devices.convolutional.calls import are_vectors, is_float32, window_of
+from wavelet.devices.convolutional.fusion import (
+    ACTIVATIONS,
+    ADDITIONS,
     IDENTITY,
     RELU,
-    SILU,
-    Activation,
+    Normalized,
+    activation_of,
+    normalize_in_torch,
+)
+from wavelet.devices.convolutional.native import image_kernels
+from wavelet.devices.convolutional.normalization import Normalization, NormSettings
+from wavelet.devices.convolutional.strides import is_channels_last
+from wavelet.optimizations.kernels.channels_last import GET_NODE, GRADIENT_ACCESS
+from wavelet.optimizations.kernels.convolutional.functions import (
     FastConvolution,
     FastMaxPool,
     FastNormalization,
     KernelRun,
-    Normalized,
-    normalize_in_torch,
 )
 from wavelet.optimizations.kernels.convolutional.origins import Origins
 from wavelet.optimizations.kernels.interface import Handler
-from wavelet.optimizations.kernels.layout.strides import is_channels_last
 from wavelet.optimizations.kernels.own_results import OwnResults
 from wavelet.optimizations.kernels.products import FastProducts
 from wavelet.optimizations.kernels.reasons import NOT_COMPILED, against_image_kernels, against_precision
@@ -49,22 +51,9 @@ from wavelet.optimizations.ledger import CHANNELS_LAST, Ledger
 from wavelet.optimizations.uncounted_writes import UNCOUNTED_ACCESS
 
 _FEATURE = Feature.FAST_CONVOLUTIONS
-_WORK_PER_ELEMENT = 100
-"""The work that one element counts as. Images with less than `cost.MIN_WORK` do not pay for our Python code."""
-_WORK_PER_NORMALIZED_ELEMENT = 10
-"""The same for a normalization, before dividing by the threads. It has more Python code, and saves mostly memory."""
-_MIN_PRODUCTS_BESIDE_SILU = 256
-"""The fewest products per input element at which a convolution recomputes a SiLU. With fewer, that adds over 4%."""
 _TOO_SMALL = Refusal(Code.TOO_LITTLE_TO_SKIP, "the images are too small to pay for its host time")
 _USUAL_LAYOUT = Refusal(Code.TOO_LITTLE_TO_SKIP, "it needs channels-last images, and no convolution has had any")
 _NO_ALGORITHM = Refusal(Code.NOT_FASTER, "it has no faster algorithm for filters of these sizes, strides and dilations")
-
-_ACTIVATIONS: dict[Any, Activation] = {
-    **dict.fromkeys((F.relu, torch.relu, Tensor.relu, torch.relu_, Tensor.relu_), RELU),
-    F.relu6: Activation((0.0, 6.0)),
-    F.silu: SILU,
-}
-_ADDITIONS = torch.add, Tensor.add, Tensor.add_, Tensor.__add__, Tensor.__iadd__
 
 
 class ImageOperators:
@@ -88,8 +77,8 @@ class ImageOperators:
             F.batch_norm: lambda _, args, kwargs: self._batch_norm(*args, **kwargs),
             F.group_norm: lambda _, args, kwargs: self._group_norm(*args, **kwargs),
             F.max_pool2d: lambda _, args, kwargs: self._max_pool(*args, **kwargs),
-            **dict.fromkeys((*_ACTIVATIONS, F.hardtanh), self._activation),
-            **dict.fromkeys(_ADDITIONS, self._addition),
+            **dict.fromkeys(ACTIVATIONS, self._activation),
+            **dict.fromkeys(ADDITIONS, self._addition),
             **dict.fromkeys(GRADIENT_ACCESS, self._gradient_access),
             **dict.fromkeys(UNCOUNTED_ACCESS, self._uncounted_access),
             torch.autograd.grad: self._refuse_own_gradient,
@@ -109,14 +98,14 @@ class ImageOperators:
         dilation: Any = 1,
         groups: int = 1,
     ) -> Tensor | None:
-        if not self._suits(images, _WORK_PER_ELEMENT):
+        if not self._suits(images, calls.WORK_PER_ELEMENT):
             self._ledger.decline(_FEATURE, self._why_unsuitable(images))
             return None
-        if not (_is_float32(weight) and weight.dim() == 4 and weight.numel()):
+        if not (is_float32(weight) and weight.dim() == 4 and weight.numel()):
             return None
-        window = _window_of(images, weight.shape[2:], stride, padding, dilation)
+        window = window_of(images, weight.shape[2:], stride, padding, dilation)
         fits = weight.size(1) * groups == images.size(1) and len(weight) % groups == 0
-        if window is None or not fits or not _are_vectors(len(weight), bias):
+        if window is None or not fits or not are_vectors(len(weight), bias):
             self._ledger.decline(_FEATURE, _NO_ALGORITHM)
             return None
         if self._ledger.is_bounded:
@@ -127,8 +116,7 @@ class ImageOperators:
         if origin is not None and origin.residual is not None:
             origin = None
         if origin is not None and origin.activation.is_silu and not self._ledger.is_bounded:
-            products_per_element = weight.numel() / (images.size(1) * window.stride**2)
-            origin = origin if products_per_element >= _MIN_PRODUCTS_BESIDE_SILU else None
+            origin = origin if calls.may_recompute_silu(images, weight, window.stride) else None
         if algorithm is DirectSum and origin is None:
             self._ledger.decline(_FEATURE, _NO_ALGORITHM)
             return None
@@ -185,8 +173,8 @@ class ImageOperators:
 
     def _start_normalization(self, images: Tensor, epsilon: Any, *vectors: Any) -> KernelRun | None:
         has_epsilon = isinstance(epsilon, float) and epsilon > 0
-        suits = self._suits(images, _WORK_PER_NORMALIZED_ELEMENT / torch.get_num_threads())
-        return self._start() if has_epsilon and suits and _are_vectors(images.size(1), *vectors) else None
+        suits = self._suits(images, calls.WORK_PER_NORMALIZED_ELEMENT / torch.get_num_threads())
+        return self._start() if has_epsilon and suits and are_vectors(images.size(1), *vectors) else None
 
     def _normalize(self, run: KernelRun, norm: Normalization, mean: Any = None, variance: Any = None) -> Tensor:
         origin = Normalized(norm)
@@ -204,7 +192,7 @@ class ImageOperators:
             origin = self._origins.of(normalized)
             if origin is None or origin.residual is not None or origin.activation != IDENTITY:
                 continue
-            if not _is_float32(residual) or residual.shape != normalized.shape:
+            if not is_float32(residual) or residual.shape != normalized.shape:
                 return None
             total: Tensor = delegate(func, *args)
             is_residual_kept = total.untyped_storage() is not residual.untyped_storage()
@@ -220,7 +208,7 @@ class ImageOperators:
         origin = self._origins.of(values)
         if origin is None or origin.activation != IDENTITY:
             return None
-        activation = _ACTIVATIONS.get(func) or _hardtanh(kwargs["min_val"], kwargs["max_val"])
+        activation = activation_of(func, kwargs)
         if activation is None or (activation.is_silu and origin.residual is not None):
             return None
         origin = origin._replace(activation=activation)
@@ -257,9 +245,9 @@ class ImageOperators:
         ceil_mode: bool,
         return_indices: bool,
     ) -> Tensor | None:
-        if ceil_mode or return_indices or not self._suits(images, _WORK_PER_ELEMENT) or isinstance(padding, str):
+        if ceil_mode or return_indices or not self._suits(images, calls.WORK_PER_ELEMENT) or isinstance(padding, str):
             return None
-        window = _window_of(images, size, size if stride is None else stride, padding, dilation)
+        window = window_of(images, size, size if stride is None else stride, padding, dilation)
         if window is None or not window.is_native or (run := self._start()) is None:
             return None
         return apply_own(FastMaxPool, images, run, window)
@@ -269,7 +257,7 @@ class ImageOperators:
 
         Under a budget any size counts as large, since one measured size stands for all others.
         """
-        if not _is_float32(value) or value.dim() != 4:
+        if not is_float32(value) or value.dim() != 4:
             return False
         count, channels, height, width = value.shape
         elements = count * channels * height * width
@@ -279,7 +267,7 @@ class ImageOperators:
     def _why_unsuitable(self, images: Tensor) -> Refusal:
         if reason := against_precision(images.dtype):
             return reason
-        if _is_float32(images) and images.dim() == 4 and is_channels_last(images):
+        if is_float32(images) and images.dim() == 4 and is_channels_last(images):
             return _TOO_SMALL
         return self._ledger.declined.get(CHANNELS_LAST, _USUAL_LAYOUT)
 
@@ -315,36 +303,3 @@ class ImageOperators:
         """Refuse ``autograd.grad``, which may ask for a second derivative or for a bypassed tensor's gradient."""
         if _FEATURE in self._ledger.used:
             self._ledger.stop(Code.OWN_BACKWARD, "the loss function takes a gradient of its own", _FEATURE)
-
-
-def _hardtanh(lowest: Any, highest: Any) -> Activation | None:
-    are_finite = all(isinstance(bound, int | float) and math.isfinite(bound) for bound in (lowest, highest))
-    return Activation((lowest, highest)) if are_finite and lowest < highest else None
-
-
-def _is_float32(value: Any) -> bool:
-    return is_plain_memory(value) and value.dtype == torch.float32
-
-
-def _are_vectors(size: int, *values: Any) -> bool:
-    return all(value is None or (_is_float32(value) and value.shape == (size,)) for value in values)
-
-
-def _window_of(images: Tensor, sizes: Any, strides: Any, paddings: Any, dilations: Any) -> SquareWindow | None:
-    """Return None unless the window is valid, is not dilated, and is the same along both sides."""
-    size, stride = _of_both_sides(sizes), _of_both_sides(strides)
-    if not size or not stride or _of_both_sides(dilations) != 1:
-        return None
-    if isinstance(paddings, str):
-        paddings = {"valid": 0, "same": size // 2 if size % 2 and stride == 1 else None}.get(paddings)
-    padding = _of_both_sides(paddings)
-    if padding is None:
-        return None
-    window = SquareWindow(size, stride, padding)
-    return window if min(window.output_sides(images.shape)) > 0 else None
-
-
-def _of_both_sides(setting: Any) -> int | None:
-    if isinstance(setting, tuple | list) and len(setting) in (1, 2) and setting[0] == setting[-1]:
-        setting = setting[0]
-    return setting if type(setting) is int and setting >= 0 else None

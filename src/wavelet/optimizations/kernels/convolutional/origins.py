@@ -11,8 +11,8 @@ from torch import Tensor
 
 from wavelet._utils._torch.interception import saved_tensor_hooks
 from wavelet._utils._torch.tensors import version_of
-from wavelet.optimizations.kernels.convolutional.functions import Normalized
-from wavelet.optimizations.kernels.layout.strides import is_channels_last
+from wavelet.devices.convolutional.fusion import Normalized
+from wavelet.devices.convolutional.strides import is_channels_last
 
 _Stamp = list[tuple[int, bool, bool]]
 

@@ -16,8 +16,8 @@ from torch import Tensor
 
 from wavelet._utils._torch.autograd import has_gradient_hooks, next_node_number, node_number
 from wavelet._utils._torch.tensors import is_plain_memory
+from wavelet.devices.convolutional.strides import has_usual_order, with_usual_strides
 from wavelet.model.graph import Graph
-from wavelet.optimizations.kernels.layout.strides import has_usual_order, with_usual_strides
 
 Gradients = tuple[Tensor | None, ...]
 

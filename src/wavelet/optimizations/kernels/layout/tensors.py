@@ -1,7 +1,8 @@
 """Tracks the activations that Wavelet has made channels-last, and converts them back before other code sees them.
 
 Such an activation is *private*: only *safe* operators may get it, whose results are the same in any memory layout.
-`safe.py` lists those operators. To *restore* a private tensor is to replace its memory, in place, by a copy with the
+They are listed in `devices.convolutional.safe`.
+To *restore* a private tensor is to replace its memory, in place, by a copy with the
 usual, contiguous strides. `wavelet.optimizations.kernels.channels_last` has the rules and an example.
 """
 
@@ -18,8 +19,8 @@ from wavelet._utils._torch.autograd import next_node_number
 from wavelet._utils._torch.interception import is_out_of_reach, outside_transforms, without_modes
 from wavelet._utils._torch.references import dereferenced, held_by_python
 from wavelet._utils._torch.tensors import base_of, is_plain_memory
+from wavelet.devices.convolutional.strides import with_usual_strides
 from wavelet.optimizations.kernels.layout.nodes import PrivateNodes
-from wavelet.optimizations.kernels.layout.strides import with_usual_strides
 from wavelet.optimizations.ledger import CHANNELS_LAST
 from wavelet.optimizations.uncounted_writes import UncountedWrites
 

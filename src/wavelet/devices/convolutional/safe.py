@@ -1,6 +1,6 @@
 """Lists the operators that may get channels-last activations where the plain loop has the usual layout.
 
-An operator may be listed if all of this holds, which `tests/optimizations/kernels/layout/test_safe.py` tries for each:
+An operator may be listed if all of this holds, which `tests/tape/images/test_operators.py` tries for each:
 
 1. Its values and its gradients are the same in any layout, up to rounding. So are the random numbers that it draws.
 2. It returns one tensor, which is new or its first operand itself, and never a view. `SPLITS` are the exception.
@@ -56,7 +56,7 @@ SAFE = frozenset(
         *_named("clone", "to", "float", "type_as"),
     }
 )
-"""Torch's own dropout and normalizations are safe only in some calls, for which `ChannelsLast` has handlers."""
+"""Torch's own dropout and normalizations are safe only in some calls, which the callers must tell apart."""
 
 
 _CHANNELS_IN_VECTOR = 16

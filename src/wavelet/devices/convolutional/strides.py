@@ -51,6 +51,11 @@ def with_usual_strides(tensor: Tensor) -> Tensor:
     return tensor.clone(memory_format=torch.contiguous_format)
 
 
+def with_channels_last_strides(images: Tensor) -> Tensor:
+    """Return the images if they have those strides, and otherwise a channels-last copy."""
+    return images if is_channels_last(images) else images.clone(memory_format=torch.channels_last)
+
+
 def _transposed(images: Tensor) -> Tensor:
     """Return a contiguous copy of channels-last images.
 
