@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from wavelet.tape.rows import LazyRows, RowPiece, SelectedRows, keep_values
-from wavelet.tape.strides import Strides
+from wavelet.tape.strides import Strides, remembered
 from wavelet.tape.tokens import Dims, RealTokens, placed
 
 
@@ -70,10 +70,7 @@ class Packed:
     def with_rows(self, rows: LazyRows, strides: Strides, dims: Dims | None = None) -> Packed:
         """Return the same tokens with other rows, and with the token dimensions at ``dims`` if these have moved."""
         dims = self.dims if dims is None else dims
-        shape = list(rows.like.shape[1:])
-        for dim, size in sorted(zip(dims, self.grid, strict=True)):
-            shape.insert(dim, size)
-        return Packed(rows, self.tokens, dims, shape, strides)
+        return Packed(rows, self.tokens, dims, _shape_of(rows.like.shape, dims, self.shape, self.dims), strides)
 
     def rows_for(self, tokens: RealTokens, dims: Dims) -> LazyRows | SelectedRows | None:
         """Return the rows of some other real tokens; None if one of them is not known."""
@@ -135,7 +132,7 @@ class Marked:
         strides: The strides in the plain loop.
         hidden: The entries that are so low that a softmax gives them no weight, even if they are unknown; or None.
         zeros: Present if no gradient passes through the entries that are zero.
-        stays_lazy: Whether the result is a lazy tensor even if all of it is known, so that the next operator has a rule.
+        stays_lazy: Whether the tensor is lazy even if all of it is known, so that the next operator has a rule.
     """
 
     __slots__ = "hidden", "stays_lazy", "strides", "tokens", "unknown", "values", "zeros"
@@ -183,8 +180,7 @@ class Marked:
         grid = [self.shape[dim] for dim in dims]
         if self.unknown is None:
             return torch.ones(grid, dtype=torch.bool, device=self.values.device).flatten()
-        leading = self.unknown.movedim(dims, tuple(range(len(dims))))
-        return ~leading.reshape(*leading.shape[: len(dims)], -1).any(-1).expand(grid).flatten()
+        return ~any_by_token(self.unknown, dims, grid)
 
     def rows_for(self, tokens: RealTokens, dims: Dims) -> LazyRows | None:
         """Return the rows of some real tokens; None if one of them is not known."""
@@ -221,9 +217,24 @@ class Marked:
 KnownPart = Packed | Marked
 
 
+@remembered
+def _shape_of(rows: torch.Size, dims: Dims, source: torch.Size, source_dims: Dims) -> torch.Size:
+    """Return the shape of a tensor with such rows, whose token dimensions have the sizes of the source's."""
+    shape = list(rows[1:])
+    for dim, source_dim in sorted(zip(dims, source_dims, strict=True)):
+        shape.insert(dim, source[source_dim])
+    return torch.Size(shape)
+
+
 def with_dims(tensor: Tensor, num_dims: int) -> Tensor:
     """Add leading dimensions of size 1, as broadcasting does."""
     return tensor if tensor.dim() == num_dims else tensor[(None,) * (num_dims - tensor.dim())]
+
+
+def any_by_token(marks: Tensor, dims: Dims, grid: Sequence[int]) -> Tensor:
+    """Return for each token whether one of its entries is marked. The marks may be broadcast to the ``grid``."""
+    leading = marks.movedim(dims, tuple(range(len(dims))))
+    return leading.reshape(*leading.shape[: len(dims)], -1).any(-1).expand(grid).flatten()
 
 
 def packed_along(part: KnownPart, dims: Dims) -> Packed | None:
@@ -234,8 +245,9 @@ def packed_along(part: KnownPart, dims: Dims) -> Packed | None:
         return None
     dense = part.marked()
     is_known = dense.known_tokens(dims)
-    fits = dense.tokens.size == len(is_known) and not dense.is_known and bool(is_known[dense.tokens.positions].all())
-    tokens = dense.tokens if fits else RealTokens(is_known)
+    may_keep_tokens = dense.tokens.size == len(is_known) and not dense.is_known
+    keeps_tokens = may_keep_tokens and bool(is_known[dense.tokens.positions].all())
+    tokens = dense.tokens if keeps_tokens else RealTokens(is_known)
     if not tokens.count:
         return None
     rows = tokens.pack(dense.values, dims, [dense.shape[dim] for dim in dims])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Final
 
 import torch
@@ -11,6 +12,8 @@ from torch import Tensor
 Strides = tuple[int, ...] | None
 """`CONTIGUOUS`, other strides, or None if they are not known. Those of dimensions of size 1 mean nothing."""
 CONTIGUOUS: Final[tuple[int, ...]] = ()
+remembered = lru_cache(maxsize=1024)
+"""Caches a function of shapes and strides. All layers of a forward ask the same few dozen questions."""
 
 
 def strides_of(tensor: Tensor) -> tuple[int, ...]:
@@ -33,15 +36,27 @@ def is_expanded(shape: Sequence[int], strides: Strides) -> bool:
 
 def without_gaps(shape: Sequence[int], strides: Strides) -> Strides:
     """Return the strides of a copy that keeps the order of the dimensions in memory, as ``clone`` makes it."""
+    if is_expanded(shape, strides):  # torch may then order the dimensions by the strides of those of size 1
+        return CONTIGUOUS if has_usual_order(shape, strides) and 1 not in shape else None
     if has_usual_order(shape, strides):
         return CONTIGUOUS
-    if strides is None or is_expanded(shape, strides):
+    if strides is None:
         return None
     dense, step = [0] * len(shape), 1
-    for dim in sorted(range(len(shape)), key=strides.__getitem__):
+    for dim in _innermost_first(shape, strides):
         dense[dim] = step
         step *= shape[dim]
     return tuple(dense)
+
+
+def is_dense(shape: Sequence[int], strides: Strides) -> bool:
+    """Whether the strides are known to have neither gaps nor expansions."""
+    return strides is not None and without_gaps(shape, strides) == strides
+
+
+def _innermost_first(shape: Sequence[int], strides: tuple[int, ...]) -> list[int]:
+    """Order the dimensions as in memory. One of size 1 has the stride of the next outer one."""
+    return sorted(range(len(shape)), key=lambda dim: (strides[dim], shape[dim]))
 
 
 def on_meta_device(shape: Sequence[int], strides: Strides) -> Tensor:
@@ -56,11 +71,21 @@ def on_meta_device(shape: Sequence[int], strides: Strides) -> Tensor:
     return torch.empty_strided(shape, strides, device="meta")
 
 
+def copy_with_strides(values: Tensor, strides: tuple[int, ...]) -> Tensor:
+    """Return a copy that has exactly these strides, with their gaps and expansions."""
+    if strides == CONTIGUOUS:
+        return values.clone(memory_format=torch.contiguous_format)
+    copy = values.new_empty_strided(values.shape, strides)
+    distinct = tuple(slice(None) if stride else slice(1) for stride in strides)
+    copy[distinct] = values[distinct]
+    return copy
+
+
 def laid_out(values: Tensor, strides: Strides) -> Tensor:
     """Return the values with these strides, which must have no gaps. Unknown strides count as contiguous."""
     if not strides:
         return values.contiguous()
     if values.stride() == strides:
         return values
-    order = sorted(range(values.dim()), key=strides.__getitem__, reverse=True)
+    order = _innermost_first(values.shape, strides)[::-1]
     return values.permute(order).contiguous().permute([order.index(dim) for dim in range(values.dim())])

@@ -59,7 +59,8 @@ def cast(call: OperatorCall, input: Any, *args: Any, **options: Any) -> Any:
     args, options = replaced((args, options), _empty_like)
     if type(input) is not LazyTensor:
         return call.func(input, *args, **options)
-    if "memory_format" in options or (call.func is Tensor.type and not args and not options):
+    asks_for_name = call.func is Tensor.type and not args and not options
+    if "memory_format" in options or asks_for_name:
         return None
     part, source = input.part, _empty_like(input)
     target = call.func(source, *args, **options)
@@ -83,7 +84,8 @@ def contiguous(call: OperatorCall, input: LazyTensor) -> Any:
         if part.like.requires_grad and not torch.is_grad_enabled():  # torch may return the tensor, with its graph
             return None
         call.may_alias(input)
-    return mapped(call, part, lambda values: values, CONTIGUOUS, is_exact=True)
+    keep = (lambda values: values) if torch.is_grad_enabled() else Tensor.clone  # a view would keep the graph
+    return mapped(call, part, keep, CONTIGUOUS, is_exact=True)
 
 
 @rule("clone")
@@ -143,7 +145,7 @@ def new_constant(call: OperatorCall, input: LazyTensor, *args: Any, **options: A
 def dropout(call: OperatorCall, input: LazyTensor, *, p: float, training: bool, inplace: bool) -> Any:
     """Drop the entries that an ordinary tensor of this shape would lose here, from the same random state."""
     part = input.part
-    if not 0 <= p < 1:
+    if not 0 <= p < 1 or type(training) is not bool:
         return None
     if not p or not training:
         return input

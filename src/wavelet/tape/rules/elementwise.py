@@ -11,9 +11,9 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from wavelet.tape.call import OperatorCall
+from wavelet.tape.call import OperatorCall, geometry_of
 from wavelet.tape.held import distinct_part
-from wavelet.tape.parts import FinalZeros, Marked, Packed, with_dims
+from wavelet.tape.parts import FinalZeros, Marked, Packed, any_by_token, with_dims
 from wavelet.tape.rulebook import OUT_OF_PLACE, named, rule
 from wavelet.tape.rules.operands import (
     HIDDEN,
@@ -26,12 +26,12 @@ from wavelet.tape.rules.operands import (
     rely_on_zeros,
     zeros_of,
 )
-from wavelet.tape.strides import CONTIGUOUS, Strides
+from wavelet.tape.strides import CONTIGUOUS, Strides, has_usual_order, is_expanded, remembered, without_gaps
 from wavelet.tape.tensor import LazyTensor
 
 _MASKING = "mul multiply and logical_and or logical_or masked_fill where"
-_TAME = f"""{_MASKING} add sub rsub neg abs clamp clip clamp_min clamp_max maximum minimum max min relu sign eq ne lt le gt
-ge invert xor logical_not isnan isinf isfinite nan_to_num tanh sigmoid"""
+_TAME = f"""{_MASKING} add sub rsub neg abs clamp clip clamp_min clamp_max maximum minimum max min relu sign eq ne
+lt le gt ge greater less invert xor logical_not isnan isinf isfinite nan_to_num tanh sigmoid"""
 """These have finite results and derivatives for any finite stand-in."""
 _OTHERS = """div true_divide rdiv floordiv floor_divide remainder pow rpow exp expm1 log log1p log2 sqrt rsqrt square
 reciprocal sin cos erf floor ceil round gelu silu mish elu selu celu softplus logsigmoid leaky_relu relu6 hardtanh
@@ -40,31 +40,20 @@ _LOSSES = F.mse_loss, F.l1_loss, F.smooth_l1_loss, F.huber_loss, F.kl_div, F.bin
 """These are elementwise with ``reduction="none"``."""
 _TAME_OPERATORS = frozenset(named(_TAME))
 _ALL = f"{_TAME} {_OTHERS}"
+_IN_PLACE = "add sub mul div pow masked_fill clamp clamp_min clamp_max relu sigmoid tanh exp log sqrt neg abs"
+_LED_BY_FIRST_OPERAND = frozenset({"add", "sub", "mul", "div", "pow"})
+"""Their result has the first operand's order in memory. Others may take their operands in another order."""
+_OWN_LAYOUT = frozenset({"log_sigmoid", "rpow"})
+"""Of the operators with one tensor, these do not keep its order in memory."""
+_DIVIDING_INTEGERS = frozenset({"div", "floordiv", "floor_divide", "remainder"})
 _SOFTMAX_FILL = -1e4
 """A fill with this value or a lower one is probably the mask of a softmax."""
+_STILL_HIDDEN = -1e25
+"""A hidden score that is scaled or shifted must stay below this."""
 _MAX_SCALING = 1e4
 """Scaled by at most this factor, a hidden score stays out of a softmax's reach."""
 
-for _name in [
-    "add",
-    "sub",
-    "mul",
-    "div",
-    "pow",
-    "masked_fill",
-    "clamp",
-    "clamp_min",
-    "clamp_max",
-    "relu",
-    "sigmoid",
-    "tanh",
-    "exp",
-    "log",
-    "sqrt",
-    "neg",
-    "abs",
-]:
-    OUT_OF_PLACE[getattr(Tensor, f"{_name}_")] = getattr(Tensor, _name)
+OUT_OF_PLACE |= {getattr(Tensor, f"{name}_"): getattr(Tensor, name) for name in _IN_PLACE.split()}
 OUT_OF_PLACE |= {Tensor.__iand__: Tensor.__and__, Tensor.__ior__: Tensor.__or__, torch.relu_: torch.relu}
 
 
@@ -79,9 +68,7 @@ def masked_rows(call: OperatorCall, *args: Any) -> Marked | None:
         if part is None or type(mask) is not Tensor or not _may_hide_padding(call, part, mask):
             return None
         unread = with_dims(_unread(call, place, distinct_part(mask)), len(part.shape))
-        leading = unread.movedim(part.dims, tuple(range(len(part.dims))))
-        is_read = ~leading.reshape(*leading.shape[: len(part.dims)], -1).all(-1).expand(part.grid)
-        wanted: Tensor | None = part.tokens.row_of[is_read.flatten()]
+        wanted: Tensor | None = part.tokens.row_of[any_by_token(~unread, part.dims, part.grid)]
         assert wanted is not None
         if bool((wanted < 0).any()):
             return None
@@ -97,7 +84,9 @@ def masked_rows(call: OperatorCall, *args: Any) -> Marked | None:
 def elementwise_rows(call: OperatorCall, *args: Any, **options: Any) -> Packed | None:
     """Run the operator on the rows of the real tokens."""
     lead = leading_part(call)
-    if lead is None or not _is_elementwise(call) or any([zeros_of(lazy) for lazy in call.lazies]):
+    if lead is None or not _is_elementwise(call) or _may_raise_at_padding(call):
+        return None
+    if any(zeros_of(lazy) for lazy in call.lazies):  # only the dense form keeps track of them
         return None
     part = lead.with_rows(on_rows(call, lead), None)
     part.strides = _strides(call, part.shape)
@@ -107,9 +96,9 @@ def elementwise_rows(call: OperatorCall, *args: Any, **options: Any) -> Packed |
 @rule(_ALL, *_LOSSES)
 def elementwise_values(call: OperatorCall, *args: Any, **options: Any) -> Marked | None:
     """Run the operator on dense values. A result is unknown where an operand that it reads is."""
-    if not _is_elementwise(call):
+    if not _is_elementwise(call) or _may_raise_at_padding(call):
         return None
-    divides_by_known = call.name in ("div", "true_divide") and type(args[1]) is not LazyTensor
+    divides_by_known = call.name in ("div", "true_divide") and len(args) == 2 and type(args[1]) is not LazyTensor
     dense = DenseOperands(call, refills=call.func not in _TAME_OPERATORS and not divides_by_known)
     values = call.func(*dense.args, **dense.kwargs)
     marks = [dense.unknown(value) for value in options.values()]
@@ -128,7 +117,7 @@ def elementwise_values(call: OperatorCall, *args: Any, **options: Any) -> Marked
         either(marks),
         dense.tokens,
         _strides(call, values.shape),
-        hidden=_hidden(call, dense),
+        hidden=_hidden(call, dense, values),
         zeros=_final_zeros(call),
         stays_lazy=_is_mask_of_softmax(call),
     )
@@ -145,13 +134,38 @@ def _is_elementwise(call: OperatorCall) -> bool:
     return name != "where" or len(call.args) == 3
 
 
+def _may_raise_at_padding(call: OperatorCall) -> bool:
+    """Torch raises if an integer is divided by zero in any entry."""
+    if call.name not in _DIVIDING_INTEGERS or (call.name == "div" and call.kwargs.get("rounding_mode") is None):
+        return False
+    if len(call.args) != 2:
+        return True
+    divisor = call.args[1]
+    if any(isinstance(arg, Tensor) and arg.is_floating_point() for arg in call.args):
+        return False
+    return type(divisor) is LazyTensor or not torch.as_tensor(divisor).all()
+
+
 def _strides(call: OperatorCall, shape: torch.Size) -> Strides:
+    """Return the strides of the result, whose order in memory torch takes from the operands."""
     if call.name == "masked_fill":
         return CONTIGUOUS
-    strides = call.elementwise_strides(shape)
-    # Some of the others are composed of several operators, or take their operands in another order.
-    is_modelled = strides == CONTIGUOUS or call.name in ("add", "sub", "mul", "div", "neg", "pow", "tanh", "relu")
-    return strides if is_modelled else None
+    given = (*call.args, *call.kwargs.values())
+    geometries = tuple([geometry_of(value) for value in given if isinstance(value, Tensor)])
+    return _strides_from(call.name, shape, geometries, bool(call.args) and isinstance(call.args[0], Tensor))
+
+
+@remembered
+def _strides_from(
+    name: str, shape: torch.Size, geometries: tuple[tuple[torch.Size, Strides], ...], begins_with_tensor: bool
+) -> Strides:
+    fix_order = [sizes == shape and not is_expanded(sizes, strides) for sizes, strides in geometries]
+    if all(has_usual_order(*geometry) for geometry in geometries):
+        # Where the operands leave the order open, the strides of dimensions of size 1 decide, which are not modelled.
+        is_ambiguous = 1 in shape and (not any(fix_order) or is_expanded(*geometries[0]))
+        return None if is_ambiguous else CONTIGUOUS
+    follows_first = name not in _OWN_LAYOUT if len(geometries) == 1 else name in _LED_BY_FIRST_OPERAND
+    return without_gaps(*geometries[0]) if begins_with_tensor and follows_first and fix_order[0] else None
 
 
 def _mask_for(call: OperatorCall, place: int) -> Any:
@@ -196,7 +210,9 @@ def _may_hide_padding(call: OperatorCall, part: Packed, mask: Tensor) -> bool:
 
 
 def _is_mask_of_softmax(call: OperatorCall) -> bool:
-    fill = call.args[-1] if call.name in ("masked_fill", "where") else None
+    if call.name not in ("masked_fill", "where"):
+        return False
+    fill = (*call.args, *call.kwargs.values())[-1]
     return _is_constant(fill) and bool(fill <= _SOFTMAX_FILL)
 
 
@@ -204,28 +220,38 @@ def _is_constant(value: Any) -> bool:
     return type(value) in (int, float) or (type(value) is Tensor and value.dim() == 0)
 
 
-def _hidden(call: OperatorCall, dense: DenseOperands) -> Tensor | None:
+def _hidden(call: OperatorCall, dense: DenseOperands, result: Tensor) -> Tensor | None:
     """Return the entries of the result that a softmax will give no weight."""
+    kept = _still_hidden(call, dense)
+    if kept is not None:
+        kept = kept & (result.detach() <= _STILL_HIDDEN)
+    if call.name == "sub" and not call.kwargs and type(mask := call.args[1]) is Tensor and mask.is_floating_point():
+        return either([kept, distinct_part(mask.detach()) >= -HIDDEN])
+    if call.name != "add" or call.kwargs:
+        return kept
+    terms = [term for term in call.args if isinstance(term, Tensor) and term.is_floating_point()]
+    masks = [dense.values(term).detach() for term in terms if dense.unknown(term) is None]
+    return either([kept, *(distinct_part(mask) <= HIDDEN for mask in masks)])
+
+
+def _still_hidden(call: OperatorCall, dense: DenseOperands) -> Tensor | None:
+    """Return an operand's hidden entries, if the operator leaves them about as low as it leaves their stand-ins."""
     name, args = call.name, call.args
     if name == "add" and not call.kwargs:
-        masks = [value for value in args if isinstance(value, Tensor) and dense.unknown(value) is None]
-        low = [distinct_part(dense.values(mask).detach()) <= HIDDEN for mask in masks if _can_hide(mask.dtype)]
-        return either([*low, *(part.hidden for part in map(dense.part, args) if part is not None)])
-    part = dense.part(args[0])
+        return either(part.hidden for part in map(dense.part, args) if part is not None)
+    part = dense.part(args[0]) if args else None
     if part is None or part.hidden is None:
         return None
-    others = [*args[1:], *call.kwargs.values()]
+    if name == "sub" and not call.kwargs:  # as when each row's maximum is subtracted
+        return part.hidden
     if name == "masked_fill":
-        return part.hidden & ~dense.values(others[0]) if dense.unknown(others[0]) is None else None
-    if len(others) != 1 or "max" in call.kwargs or not _is_constant(others[0]):
+        return part.hidden if len(call.lazies) == 1 else None
+    others = [*args[1:], *call.kwargs.values()]
+    if len(others) != 1 or not _is_constant(others[0]):
         return None
     is_scaled = name in ("mul", "div") and 1 / _MAX_SCALING <= others[0] <= _MAX_SCALING
-    is_bounded_below = name in ("max", "maximum", "clamp", "clamp_min") and others[0] <= HIDDEN
+    is_bounded_below = name in ("max", "maximum", "clamp", "clamp_min") and "max" not in call.kwargs
     return part.hidden if is_scaled or is_bounded_below else None
-
-
-def _can_hide(dtype: torch.dtype) -> bool:
-    return dtype.is_floating_point  # in float16, only an infinite value does
 
 
 def _final_zeros(call: OperatorCall) -> FinalZeros | None:
@@ -233,11 +259,9 @@ def _final_zeros(call: OperatorCall) -> FinalZeros | None:
     name, args = call.name, call.args
     if call.kwargs:
         return None
-    if name == "mul" and all(
-        (_is_constant(factor) and type(factor) is not Tensor) or has_final_zeros(factor) for factor in args
-    ):
+    if name == "mul":
+        are_all_final = all(type(factor) in (int, float) or has_final_zeros(factor) for factor in args)
         sources = [zeros for zeros in map(zeros_of, args) if zeros is not None]
-        return sources[0] if len(sources) == 1 else None
-    if name == "div" or (name == "masked_fill" and type(args[2]) in (int, float)):
-        return zeros_of(args[0])
-    return None
+        return sources[0] if are_all_final and len(sources) == 1 else None
+    fills_with_number = name == "masked_fill" and type(args[2]) in (int, float)
+    return zeros_of(args[0]) if name == "div" or fills_with_number else None

@@ -12,8 +12,9 @@ from wavelet.tape.parts import KnownPart, Marked, Packed
 from wavelet.tape.rows import SelectedRows
 from wavelet.tape.rulebook import OUT_OF_PLACE, rule
 from wavelet.tape.rules.conversions import StepRole
-from wavelet.tape.rules.operands import DenseOperands, as_rows, leading_part, packed_part
-from wavelet.tape.rules.views import geometry_of_view
+from wavelet.tape.rules.operands import DenseOperands, as_rows, has_final_zeros, leading_part, packed_part
+from wavelet.tape.rules.views import geometry_of_view, may_return_view
+from wavelet.tape.strides import CONTIGUOUS
 from wavelet.tape.tensor import LazyTensor
 from wavelet.tape.tokens import RealTokens, placed, token_dims
 
@@ -22,7 +23,7 @@ _ALL = slice(None)
 
 def is_basic(index: Any) -> bool:
     """Whether an index has only integers, slices, None and an ellipsis, so that its result is a view."""
-    return all([item is None or item is ... or type(item) in (int, slice) for item in _as_tuple(index)])
+    return all(item is None or item is ... or type(item) in (int, slice) for item in _as_tuple(index))
 
 
 def _as_tuple(index: Any) -> tuple[Any, ...]:
@@ -38,6 +39,7 @@ def _for_each_dim(index: Any, num_dims: int) -> tuple[Any, ...]:
 
 
 @rule("getitem")
+@may_return_view
 def slice_rows(call: OperatorCall, input: LazyTensor, index: Any) -> KnownPart | None:
     """Take a view of features or of tokens, such as ``hidden[:, 0]`` or ``logits[:, :-1]``."""
     if (part := packed_part(input)) is None or not is_basic(index):
@@ -87,9 +89,10 @@ def select_rows(call: OperatorCall, input: LazyTensor, index: Any) -> KnownPart 
     while items[-1] is ... or (type(items[-1]) is slice and items[-1] == _ALL):
         items.pop()
     widths = [item.dim() if isinstance(item, Tensor) and item.dtype == torch.bool else 1 for item in items]
-    if any(item is None or item is ... or type(item) is bool for item in items) or sum(widths) > num_leading:
+    if not all(map(_selects_tokens, items)) or sum(widths) > num_leading:
         return None
-    call.func(part.like.new_empty(()).expand(*part.shape[:num_leading], *[0] * (len(part.shape) - num_leading)), index)
+    without_features = *part.shape[:num_leading], *[0] * (len(part.shape) - num_leading)
+    call.func(part.like.new_empty(()).expand(without_features), index)  # raises if the whole index is invalid
     chosen = part.tokens.row_of.view(part.shape[:num_leading])[tuple(items) if type(index) is tuple else index]
     tokens = RealTokens(chosen >= 0)
     numbers = chosen.flatten()[tokens.positions]
@@ -100,8 +103,19 @@ def select_rows(call: OperatorCall, input: LazyTensor, index: Any) -> KnownPart 
         return None
     dims = token_dims(shape, range(chosen.dim()))
     features = [size for dim, size in enumerate(shape) if dim not in dims]
-    rows = call.rows(lambda _, rows: rows.reshape(len(rows), *features), SelectedRows(part.rows, numbers))
-    return Packed(rows, tokens, dims, shape, call.strides_of_copy())
+
+    def as_copy(_: Any, rows: Tensor) -> Tensor:
+        reshaped = rows.reshape(len(rows), *features)
+        return reshaped if torch.is_grad_enabled() else reshaped.detach()  # a view would keep ``requires_grad``
+
+    return Packed(call.rows(as_copy, SelectedRows(part.rows, numbers)), tokens, dims, shape, call.strides_of_copy())
+
+
+def _selects_tokens(item: Any) -> bool:
+    """Torch reads a tensor without dimensions as a number, with which the result may be a view."""
+    if isinstance(item, Tensor):
+        return item.dim() > 0
+    return item is not None and item is not ... and type(item) is not bool
 
 
 @rule("gather scatter scatter_add")
@@ -111,11 +125,25 @@ def index_features(call: OperatorCall, input: Tensor, dim: int, index: Tensor, *
     if lead is None or (inner := lead.dim_in_rows(dim)) is None or named.keys() - {"src", "value"}:
         return None
     given = (input, index, *source, *named.values())
+    if not _is_valid_index(index, dim, input, *given[2:]):
+        return None
     operands = [as_rows(value, lead, broadcasts=False) if isinstance(value, Tensor) else value for value in given]
     func = call.func
     rows = call.rows(lambda _, first, *others: func(first, inner, *others), *operands)
     is_ordinary_target = type(input) is not LazyTensor and not input.is_contiguous()
     return lead.with_rows(rows, None if is_ordinary_target else call.strides_of_copy())
+
+
+def _is_valid_index(index: Tensor, dim: int, input: Tensor, source: Any = None) -> bool:
+    """Check what torch would not see at the padding, and does not check for rows that wait."""
+    dim %= input.dim()
+    fits = all(index.size(other) <= input.size(other) for other in range(input.dim()) if other != dim)
+    if isinstance(source, Tensor):
+        has_source = all(size <= limit for size, limit in zip(index.shape, source.shape, strict=True))
+        fits = fits and has_source and source.dtype == input.dtype
+    if not fits or index.dtype not in (torch.long, torch.int):
+        return False
+    return type(index) is LazyTensor or bool(((index >= 0) & (index < input.size(dim))).all())
 
 
 @rule("one_hot")
@@ -153,7 +181,7 @@ def overwrite(call: OperatorCall, target: Tensor, *args: Any) -> Marked | None:
     dense = DenseOperands(call)
     values = call.func(*dense.args)
     marks = call.func(_all_marks(dense, target), *places, _all_marks(dense, source))
-    return Marked(values, marks, dense.tokens, None)
+    return Marked(values, marks, dense.tokens, CONTIGUOUS)
 
 
 @rule("index_add")
@@ -163,7 +191,19 @@ def index_add(call: OperatorCall, target: Tensor, dim: int, index: Tensor, sourc
         return None
     dense = DenseOperands(call)
     counts = _all_marks(dense, target).int().index_add(dim, index, _all_marks(dense, source).int())
-    return Marked(call.func(*dense.args), counts > 0, dense.tokens, None)
+    return Marked(call.func(*dense.args), counts > 0, dense.tokens, CONTIGUOUS)
+
+
+@rule("scatter_add")
+def count_masked(call: OperatorCall, target: Tensor, dim: int, index: Tensor, source: Tensor) -> Marked | None:
+    """An unknown index does not matter where it adds a zero, as when a router counts the choices of real tokens."""
+    if len(call.lazies) > 1 or type(index) is not LazyTensor or index.shape != source.shape:
+        return None
+    part = index.part.marked()
+    if part.unknown is None or not has_final_zeros(source) or bool((part.unknown & (source != 0)).any()):
+        return None
+    values = call.func(target, dim, part.values.masked_fill(part.unknown, 0), source)
+    return Marked(values, None, part.tokens, CONTIGUOUS if target.is_contiguous() else None)
 
 
 def _all_marks(dense: DenseOperands, value: Any) -> Any:

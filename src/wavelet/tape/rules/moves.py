@@ -16,7 +16,7 @@ from wavelet.tape.rulebook import rule
 from wavelet.tape.rules.indexing import is_basic
 from wavelet.tape.rules.joining import joined_strides
 from wavelet.tape.rules.operands import DenseOperands
-from wavelet.tape.rules.views import PERMUTING, RESHAPING, SPLITTING, geometry_of_view
+from wavelet.tape.rules.views import PERMUTING, RESHAPING, SPLITTING, geometry_of_view, may_return_view
 from wavelet.tape.strides import CONTIGUOUS
 from wavelet.tape.tape import as_results
 from wavelet.tape.tensor import LazyTensor
@@ -25,7 +25,8 @@ _RESHAPING = frozenset(RESHAPING.split())
 
 
 @rule(*PERMUTING)
-@rule(f"{RESHAPING} {SPLITTING} expand getitem narrow select unbind")
+@rule(f"{RESHAPING} {SPLITTING} expand broadcast_to tensor_split getitem narrow select unbind")
+@may_return_view
 def view_values(call: OperatorCall, input: LazyTensor, *args: Any, **options: Any) -> Any:
     """Take a view of the values and of the marks. The values need not have the plain loop's strides."""
     if call.func is Tensor.__getitem__ and not is_basic(args[0]):
@@ -61,6 +62,7 @@ def _moved_marks(
 @rule(
     "getitem gather index_select take_along_dim masked_select repeat tile repeat_interleave roll flip tril triu", F.pad
 )
+@may_return_view
 def copy_values(call: OperatorCall, input: LazyTensor, *args: Any, **options: Any) -> Marked | None:
     """Copy entries to places that do not depend on a lazy tensor."""
     if type(input) is not LazyTensor or len(call.lazies) > 1:
@@ -84,8 +86,19 @@ def join_values(call: OperatorCall, tensors: Sequence[Tensor], dim: int = 0) -> 
     """Join tensors along any dimension, such as a prefix and the tokens."""
     dense = DenseOperands(call)
     values = call.func(dense.args[0], dim)
-    known = values.new_zeros((), dtype=torch.bool)
-    marks = [(known if (unknown := dense.unknown(item)) is None else unknown).expand(item.shape) for item in tensors]
+    parts, unmarked = [dense.part(item) for item in tensors], values.new_zeros((), dtype=torch.bool)
+
+    def joined(marks: list[Tensor | None]) -> Tensor | None:
+        if all(mask is None for mask in marks):
+            return None
+        pairs = zip(marks, tensors, strict=True)
+        result: Tensor = call.func(
+            [(unmarked if mask is None else mask).expand(item.shape) for mask, item in pairs], dim
+        )
+        return result
+
+    unknown = joined([None if part is None else part.unknown for part in parts])
+    hidden = joined([None if part is None else part.hidden for part in parts])
     is_stacked_images = call.name == "stack" and values.dim() in (4, 5)
     strides = call.strides_of_copy() if is_stacked_images else joined_strides(tensors)
-    return Marked(values, call.func(marks, dim), dense.tokens, strides)
+    return Marked(values, unknown, dense.tokens, strides, hidden=hidden)

@@ -14,6 +14,7 @@ from wavelet.tape.call import OperatorCall
 from wavelet.tape.forward import here
 from wavelet.tape.parts import FinalZeros, Marked, Packed, packed_along, with_dims
 from wavelet.tape.rows import LazyRows
+from wavelet.tape.strides import laid_out, without_gaps
 from wavelet.tape.substitute import replaced
 from wavelet.tape.tensor import LazyTensor
 from wavelet.tape.tokens import token_dims
@@ -38,7 +39,7 @@ def leading_part(call: OperatorCall) -> Packed | None:
 
 
 def by_token(lazy: LazyTensor, num_features: int = 1) -> Packed | None:
-    """Return a tensor as rows that hold its last dimensions whole. None if all of it is known, or none of its tokens."""
+    """Return a tensor as rows that hold its last dimensions whole. None if it is all known, or no token is."""
     part = lazy.part
     num_leading = len(part.shape) - num_features
     if type(part) is Packed and max(part.dims) < num_leading:
@@ -55,7 +56,9 @@ def as_rows(value: Tensor, lead: Packed, *, broadcasts: bool) -> Any:
     num_dims = len(lead.shape)
     if type(value) is LazyTensor:
         part = value.part
-        has_same_tokens = len(part.shape) == num_dims and all([part.shape[dim] == lead.shape[dim] for dim in lead.dims])
+        if part is lead:
+            return lead.rows
+        has_same_tokens = len(part.shape) == num_dims and all(part.shape[dim] == lead.shape[dim] for dim in lead.dims)
         if has_same_tokens and (rows := part.rows_for(lead.tokens, lead.dims)) is not None:
             return rows
         if not part.is_known:
@@ -65,7 +68,7 @@ def as_rows(value: Tensor, lead: Packed, *, broadcasts: bool) -> Any:
         return value
     value = with_dims(value, num_dims) if broadcasts else value
     sizes, grid = [value.shape[dim] for dim in lead.dims], lead.grid
-    fits = all([size == full or (broadcasts and size == 1) for size, full in zip(sizes, grid, strict=True)])
+    fits = all(size == full or (broadcasts and size == 1) for size, full in zip(sizes, grid, strict=True))
     if value.dim() != num_dims or not fits:
         raise LookupError
     if max(sizes) == 1:
@@ -92,11 +95,12 @@ class DenseOperands:
         call: The call.
         refills: Whether the stand-ins are set to 1. They are finite anyway, but might be zero or negative, from which
             a logarithm or a division would send NaN to the gradients.
+        keeps_layout: Whether the values get the plain loop's order in memory, by which torch may choose its kernel.
     """
 
-    def __init__(self, call: OperatorCall, *, refills: bool = False) -> None:
+    def __init__(self, call: OperatorCall, *, refills: bool = False, keeps_layout: bool = False) -> None:
         self._parts = {id(lazy): lazy.part.marked() for lazy in call.lazies}
-        self._refills = refills
+        self._refills, self._keeps_layout = refills, keeps_layout
         self.tokens = call.lazies[0].part.tokens
         self.args, self.kwargs = replaced((call.args, call.kwargs), self.values)
 
@@ -109,7 +113,12 @@ class DenseOperands:
         part = self.part(value)
         if part is None:
             return value
-        return part.values.masked_fill(part.unknown, 1) if self._refills and part.unknown is not None else part.values
+        values = part.values
+        if self._refills and part.unknown is not None:
+            values = values.masked_fill(part.unknown, 1)
+        if self._keeps_layout and (strides := without_gaps(part.shape, part.strides)) is not None:
+            values = laid_out(values, strides)
+        return values
 
     def unknown(self, value: Any) -> Tensor | None:
         """Return the marks of an argument, or None if all of it is known."""

@@ -15,7 +15,7 @@ from wavelet.tape.call import OperatorCall
 from wavelet.tape.parts import Marked
 from wavelet.tape.rulebook import rule
 from wavelet.tape.rules.operands import DenseOperands, either, has_final_zeros, rely_on_zeros, zeros_of
-from wavelet.tape.strides import CONTIGUOUS
+from wavelet.tape.strides import CONTIGUOUS, is_dense, strides_of
 
 
 @rule("matmul bmm mm")
@@ -45,13 +45,32 @@ def einsum(call: OperatorCall, equation: str, *operands: Any) -> Marked | None:
         (operands,) = operands
     if len(operands) < 2:  # the result may be a view
         return None
-    dense = DenseOperands(call)
+    dense = DenseOperands(call, keeps_layout=True)
     values = call.func(*dense.args)
+    # The result's layout follows from the operands', also from the strides of their dimensions of size 1.
+    has_torchs_operands = all(is_dense(lazy.shape, lazy.part.strides) and 1 not in lazy.shape for lazy in call.lazies)
 
     def summed(factors: Sequence[Tensor]) -> Tensor:
         return torch.einsum(equation, *factors)
 
-    return Marked(values, _unknown_of_sum(dense, operands, summed), dense.tokens, None)
+    strides = strides_of(values) if has_torchs_operands else None
+    return Marked(values, _unknown_of_sum(dense, operands, summed), dense.tokens, strides)
+
+
+@rule("conv1d")
+def convolution(call: OperatorCall, input: Tensor, weight: Tensor, bias: Any = None, *settings: Any) -> Marked | None:
+    """A position is unknown if its window holds an unknown entry of any channel."""
+    if len(call.lazies) > 1 or call.lazies[0] is not input or input.dim() != 3:
+        return None
+    dense = DenseOperands(call)
+    values, unknown = call.func(*dense.args), dense.unknown(input)
+    if unknown is not None:
+        positions = unknown.any(1, keepdim=True).expand(-1, 1, input.size(2)).float()
+        stride_padding_dilation = settings[:3]
+        with torch.autocast(unknown.device.type, enabled=False):
+            counts = call.func(positions, positions.new_ones(1, 1, weight.size(2)), None, *stride_padding_dilation)
+        unknown = counts > 0.5  # the library may round a count
+    return Marked(values, unknown, dense.tokens, None)
 
 
 def _unknown_of_product(dense: DenseOperands, left: Tensor, right: Tensor) -> Tensor | None:

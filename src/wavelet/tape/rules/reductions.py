@@ -22,6 +22,10 @@ from wavelet.tape.tensor import LazyTensor
 _VISIBLE = -1e20
 """A softmax prefers a score above this to every hidden one, by more than float64 can express."""
 _WITH_INDEXES = frozenset({"max", "min", "topk", "sort"})
+_IGNORING_HIDDEN = frozenset({"amax", "max", "argmax", "logsumexp"})
+"""As a softmax, these give a hidden entry no weight beside a visible one."""
+_TAME = _IGNORING_HIDDEN | {"sum", "mean"}
+"""These have finite results and derivatives for any finite stand-in."""
 
 Along = Callable[[Tensor, Any], Any]
 """Applies an operator to some values along a dimension, or along a tuple of them."""
@@ -91,7 +95,9 @@ def _unknown_rows(part: Marked, dim: Any) -> Tensor | None:
     has_visible = part.values.detach().amax(dim, keepdim=True).float() > _VISIBLE
     is_hidden_alone = has_unknown & ~has_visible
     unknown = (part.unknown & ~part.hidden).any(dim, keepdim=True)
-    return unknown | is_hidden_alone if bool((is_hidden_alone & ~unknown).any()) else unknown  # keeps it small
+    if not bool((is_hidden_alone & ~unknown).any()):
+        return unknown  # which may still be broadcast, and so is smaller
+    return unknown | is_hidden_alone
 
 
 def _along(
@@ -102,14 +108,17 @@ def _along(
         return None
     strides = call.strides_of_copy() if strides is None else strides
     part = input.part
-    if type(part) is Packed and None not in (inner := [part.dim_in_rows(item) for item in dims]):
-        return _along_features(call, part, dims, along, inner[0] if type(dim) is int else inner, keeps, strides)
+    if type(part) is Packed:
+        inner = [part.dim_in_rows(item) for item in dims]
+        if None not in inner:
+            dim_in_rows = inner[0] if type(dim) is int else inner
+            return _along_features(call, part, dims, along, dim_in_rows, keeps, strides)
 
-    dense = DenseOperands(call, refills=call.name not in ("sum", "mean", "amax", "max", "argmax", "logsumexp"))
+    dense = DenseOperands(call, refills=call.name not in _TAME)
     marked = dense.part(input)
     assert marked is not None
     result = along(dense.args[0], dim)
-    if call.name in ("amax", "max", "argmax", "logsumexp"):
+    if call.name in _IGNORING_HIDDEN:
         unknown = _unknown_rows(marked, dims)
     else:
         unknown = None if marked.unknown is None else marked.unknown.any(dims, keepdim=True)

@@ -5,8 +5,8 @@ Each rule first makes the view of a tensor without values, which gives torch's s
 
 from __future__ import annotations
 
+import functools
 import math
-from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -14,18 +14,19 @@ from torch import Tensor
 
 from wavelet._utils._torch.tensors import base_of
 from wavelet.tape.call import OperatorCall
-from wavelet.tape.parts import Packed
+from wavelet.tape.parts import Marked, Packed
 from wavelet.tape.rows import LazyRows
-from wavelet.tape.rulebook import rule
-from wavelet.tape.rules.conversions import StepRole
+from wavelet.tape.rulebook import Rule, rule
+from wavelet.tape.rules.conversions import StepRole, mapped
 from wavelet.tape.rules.operands import packed_part
-from wavelet.tape.strides import CONTIGUOUS, Strides, on_meta_device, strides_of
+from wavelet.tape.strides import CONTIGUOUS, Strides, on_meta_device, remembered, strides_of
 from wavelet.tape.tensor import LazyTensor
 from wavelet.tape.tokens import Dims, token_dims
 
 RESHAPING = "view reshape flatten unflatten unsqueeze squeeze ravel"
 PERMUTING = "transpose permute movedim moveaxis swapaxes t", Tensor.T.__get__, Tensor.mT.__get__  # type: ignore[attr-defined]
 SPLITTING = "chunk split split_with_sizes"
+_MAY_COPY = "reshape", "flatten", "ravel"
 
 
 class ViewGeometry(NamedTuple):
@@ -41,9 +42,8 @@ def geometry_of_view(call: OperatorCall) -> Any:
     A call that returns its operand gets that lazy tensor. A reshape that has to copy gets its geometry, and no alias.
     """
     lazy, *others = call.args
-    if len(call.lazies) > 1 or any(
-        [isinstance(value, (Tensor, torch.dtype)) for value in (*others, *call.kwargs.values())]
-    ):
+    has_only_sizes = not any(isinstance(value, (Tensor, torch.dtype)) for value in (*others, *call.kwargs.values()))
+    if len(call.lazies) > 1 or not has_only_sizes:
         raise LookupError
     part = lazy.part
     source = on_meta_device(part.shape, part.strides)
@@ -54,10 +54,38 @@ def geometry_of_view(call: OperatorCall) -> Any:
     if not isinstance(result, Tensor):
         call.may_alias(lazy)
         return [ViewGeometry(view.shape, strides_of(view) if is_known else None) for view in result]
-    if is_known and call.name in ("reshape", "flatten", "ravel") and not _is_view_of(result, source):
+    if is_known and call.name in _MAY_COPY and not _is_view_of(result, source):
         return ViewGeometry(result.shape, CONTIGUOUS)
     call.may_alias(lazy)
     return ViewGeometry(result.shape, strides_of(result) if is_known else None)
+
+
+def may_return_view(view_rule: Rule) -> Rule:
+    """Make a rule right in another grad mode than its operand's, where a view and a copy differ.
+
+    A view keeps ``requires_grad`` under ``no_grad``, although it gets no graph. Nor does it become an inference tensor.
+    """
+
+    @functools.wraps(view_rule)
+    def in_any_mode(call: OperatorCall, *args: Any, **options: Any) -> Any:
+        source = call.lazies[0].part
+        if source.like.is_inference() != torch.is_inference_mode_enabled():
+            return None
+        if torch.is_grad_enabled() or not source.like.requires_grad:
+            return view_rule(call, *args, **options)
+        if source.strides is None and call.name in _MAY_COPY:
+            return None
+        answer = view_rule(call, *args, **options)
+
+        def flagged(values: Tensor, is_view: bool = call.may_be_alias) -> Tensor:
+            return values.detach().requires_grad_(is_view)
+
+        def with_flag(part: Any) -> Any:
+            return mapped(call, part, flagged, part.strides) if isinstance(part, (Packed, Marked)) else part
+
+        return tuple(map(with_flag, answer)) if type(answer) is tuple else with_flag(answer)
+
+    return in_any_mode
 
 
 def _is_view_of(result: Tensor, source: Tensor) -> bool:
@@ -65,6 +93,7 @@ def _is_view_of(result: Tensor, source: Tensor) -> bool:
 
 
 @rule(RESHAPING)
+@may_return_view
 def reshape_rows(call: OperatorCall, input: LazyTensor, *_: Any, **__: Any) -> Any:
     """Reshape the features, or merge and divide adjacent token dimensions."""
     if (part := packed_part(input)) is None:
@@ -74,20 +103,20 @@ def reshape_rows(call: OperatorCall, input: LazyTensor, *_: Any, **__: Any) -> A
     if (dims := _dims_after_reshape(part.shape, part.dims, view.shape)) is None:
         return None
     features = [size for dim, size in enumerate(view.shape) if dim not in dims]
-    rows = call.rows(lambda _, rows: rows.reshape(len(rows), *features), part.rows, role=StepRole.KEEPS_VALUES)
+    rows = call.rows(lambda _, rows: rows.reshape(rows.shape[0], *features), part.rows, role=StepRole.KEEPS_VALUES)
     return Packed(rows, part.tokens, dims, *view)
 
 
-def _dims_after_reshape(old: Sequence[int], dims: Dims, new: Sequence[int]) -> Dims | None:
+@remembered
+def _dims_after_reshape(old: torch.Size, dims: Dims, new: torch.Size) -> Dims | None:
     """Find the token dimensions in a new shape, by the number of elements that come before each."""
     starts = [math.prod(new[:dim]) for dim in range(len(new) + 1)]
-    kept = [
-        next((dim for dim, size in enumerate(new) if (starts[dim], size) == (math.prod(old[:was]), old[was])), None)
-        for was in dims
-    ]
+    new_dim_of = {(starts[dim], size): dim for dim, size in enumerate(new)}
+    kept = [new_dim_of.get((math.prod(old[:dim]), old[dim])) for dim in dims]
     if None not in kept:
         return tuple(dim for dim in kept if dim is not None)
-    if dims != token_dims(old, range(dims[0], dims[-1] + 1)):
+    are_adjacent = dims == token_dims(old, range(dims[0], dims[-1] + 1))
+    if not are_adjacent:
         return None
     start, end = math.prod(old[: dims[0]]), math.prod(old[: dims[-1] + 1])
     if start not in starts or end not in starts:
@@ -96,6 +125,7 @@ def _dims_after_reshape(old: Sequence[int], dims: Dims, new: Sequence[int]) -> D
 
 
 @rule(*PERMUTING)
+@may_return_view
 def permute_rows(call: OperatorCall, input: LazyTensor, *args: Any, **options: Any) -> Any:
     """The token dimensions only change their numbers, and the rows permute their features."""
     if (part := packed_part(input)) is None:
@@ -111,6 +141,7 @@ def permute_rows(call: OperatorCall, input: LazyTensor, *args: Any, **options: A
 
 
 @rule("expand")
+@may_return_view
 def expand_rows(call: OperatorCall, input: LazyTensor, *_: Any, **__: Any) -> Packed | None:
     """Expand features, as grouped keys are."""
     if (part := packed_part(input)) is None:
@@ -120,11 +151,12 @@ def expand_rows(call: OperatorCall, input: LazyTensor, *_: Any, **__: Any) -> Pa
         return None
     features = [size for dim, size in enumerate(view.shape) if dim not in part.dims]
     return Packed(
-        call.rows(lambda _, rows: rows.expand(len(rows), *features), part.rows), part.tokens, part.dims, *view
+        call.rows(lambda _, rows: rows.expand(rows.shape[0], *features), part.rows), part.tokens, part.dims, *view
     )
 
 
 @rule(SPLITTING)
+@may_return_view
 def split_rows(call: OperatorCall, input: LazyTensor, sizes: Any = None, dim: int = 0, **_: Any) -> Any:
     """Split the features. Rows that wait go on waiting."""
     if (part := packed_part(input)) is None or (inner := part.dim_in_rows(dim)) is None:
