@@ -59,6 +59,8 @@ SECTIONS = {
     "images-light": f"{_IMAGES} mobilenet-v3 efficientnet yolo",
     "images-tools": f"{_IMAGES} trainer lightning ddp",
     "images-ingredients": "benchmarks/speed/images/ingredients.py",
+    "optimize-speed": "benchmarks/speed/optimize/run.py DATA --rounds 4",
+    "optimize-overhead": "benchmarks/overhead/optimize/run.py DATA",
     "evaluation": "benchmarks/speed/evaluation/run.py DATA",
     **{
         f"whole_runs-{case}": f"benchmarks/speed/whole_runs/run.py DATA --cases {case}"

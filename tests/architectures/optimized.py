@@ -66,7 +66,10 @@ def examine(name: str) -> Iterator[Record]:
     elif causes:
         yield {"outcome": "replays", "detail": ", ".join(causes) + f" {[round(share, 2) for share in shares]}"}
     else:
-        yield {"outcome": "skips" if max(shares) < MAX_SHARE else "computes all", "detail": f"{case.task}, {max(shares):.0%}"}
+        yield {
+            "outcome": "skips" if max(shares) < MAX_SHARE else "computes all",
+            "detail": f"{case.task}, {max(shares):.0%}",
+        }
 
 
 def main() -> int:

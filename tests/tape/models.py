@@ -53,7 +53,9 @@ def bert(kind="BertForSequenceClassification", **options):
     import transformers
 
     rates = {"hidden_dropout_prob": 0.0, "attention_probs_dropout_prob": 0.0}
-    return getattr(transformers, kind)(transformers.BertConfig(**{**SIZES, "num_attention_heads": 2, **rates, **options}))
+    return getattr(transformers, kind)(
+        transformers.BertConfig(**{**SIZES, "num_attention_heads": 2, **rates, **options})
+    )
 
 
 def llama(**options):
@@ -113,7 +115,9 @@ def assert_close(found, wanted, tolerance=1e-4):
     if isinstance(wanted, dict):
         assert found.keys() == wanted.keys()
         assert [value is None for value in found.values()] == [value is None for value in wanted.values()]
-        found, wanted = (torch.cat([value.flatten() for value in side.values() if value is not None]) for side in (found, wanted))
+        found, wanted = (
+            torch.cat([value.flatten() for value in side.values() if value is not None]) for side in (found, wanted)
+        )
     if isinstance(wanted, (tuple, list)):
         for pair in zip(found, wanted, strict=True):
             assert_close(*pair, tolerance)

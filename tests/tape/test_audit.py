@@ -47,7 +47,9 @@ def test_an_audit_changes_neither_the_dropout_nor_the_gradient(options, dtype):
     ],
 )
 def test_a_fault_is_found_in_every_nth_forward(monkeypatch, owner, name, options, switch):
-    def faulty(*args, original=getattr(owner, name), **kwargs):
+    original = getattr(owner, name)
+
+    def faulty(*args, **kwargs):
         result = torch.nn.functional.linear(*args[1][:3]) if name == "by_kernel" else original(*args, **kwargs)
         return result * 1.01
 

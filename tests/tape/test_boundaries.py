@@ -23,7 +23,7 @@ def test_an_apply_that_was_bound_before_the_patch_loses_no_gradient(apply=Revers
     def program(model):
         return gradients(model, of_real(apply(run(model))))
 
-    if isinstance(vars(torch.autograd.Function)["apply"], classmethod) and torch.__version__ < "2.14":
+    if torch.__version__ < "2.14":
         assert_same(program, replays=True)
     else:  # it is then written in C
         with pytest.raises(wavelet.LazyTensorError, match="without Wavelet's knowledge"):
@@ -78,7 +78,11 @@ def test_constructors_in_cpp_get_true_values():
         outputs = run(model)
         with pytest.warns(UserWarning, match="copy construct"):
             copied = torch.tensor(outputs)
-        return copied, torch.tensor([outputs.detach()[1, -1, 0]]), torch.as_tensor(run(model).detach(), dtype=torch.float64)
+        return (
+            copied,
+            torch.tensor([outputs.detach()[1, -1, 0]]),
+            torch.as_tensor(run(model).detach(), dtype=torch.float64),
+        )
 
     assert_same(program, replays=True)
 
@@ -112,7 +116,9 @@ class TorchsEncoder(nn.Module):
 
 @pytest.mark.parametrize("batch_first", [False, True])
 def test_torchs_encoder_skips_in_training(batch_first):
-    savings = assert_same(lambda model: gradients(model, of_real(run(model))), lambda: TorchsEncoder(batch_first), replays=False)
+    savings = assert_same(
+        lambda model: gradients(model, of_real(run(model))), lambda: TorchsEncoder(batch_first), replays=False
+    )
     assert savings.computed == pytest.approx(MASK.float().mean())
 
 
@@ -171,3 +177,10 @@ def test_a_sharded_model_gets_the_kernels_and_holds_no_weights(group_of_one):
     assert_close(*results)
     savings = wavelet.savings(model)
     assert (savings.forwards, savings.computed, savings.replays.total()) == (1, 1, 0)
+
+
+def test_a_custom_function_in_inference_mode_may_call_the_model():
+    class Calling(torch.autograd.Function):
+        forward = staticmethod(lambda ctx, scale, model: run(model) * scale)
+
+    assert_same(torch.inference_mode()(lambda model: Calling.apply(torch.ones(1), model)))

@@ -38,7 +38,9 @@ def test_the_blocks_skip(reentrant, is_eager):
 @pytest.mark.parametrize("when", ["in the block", "before the loss", "after the loss", "for half of the loss"])
 def test_a_read_of_the_padding(reentrant, when):
     def program(model):
-        outputs = model(IDS, MASK, checkpointed(reentrant, reading) if when == "in the block" else checkpointed(reentrant))
+        outputs = model(
+            IDS, MASK, checkpointed(reentrant, reading) if when == "in the block" else checkpointed(reentrant)
+        )
         loss = of_all(outputs) if when == "before the loss" else of_real(outputs)
         statistic = of_all(outputs)
         return gradients(model, loss + statistic if when == "for half of the loss" else loss), statistic
@@ -100,7 +102,11 @@ def test_a_block_around_the_model_gets_the_same_dropout_twice(reentrant):
     for call in (lambda block, scale: block(scale)), partial(checkpoint, use_reentrant=reentrant):
         torch.manual_seed(0)
         model = wavelet.optimize(Encoder(dropout=0.3))
-        results.append(gradients(model, of_real(call(lambda scale, model=model: run(model) * scale, torch.ones(1, requires_grad=True)))))
+        results.append(
+            gradients(
+                model, of_real(call(lambda scale, model=model: run(model) * scale, torch.ones(1, requires_grad=True)))
+            )
+        )
     assert_close(*results)
 
 

@@ -132,7 +132,9 @@ def test_the_gradient_of_attention_weights_that_have_hidden_the_padding_is_refus
 def test_a_hidden_score_still_has_its_derivative_under_label_smoothing():
     def program(model):
         scores = run(model).sum(-1) + ~REAL * -1e30
-        return gradients(model, F.cross_entropy(scores, torch.zeros(len(scores), dtype=torch.long), label_smoothing=0.1))
+        return gradients(
+            model, F.cross_entropy(scores, torch.zeros(len(scores), dtype=torch.long), label_smoothing=0.1)
+        )
 
     assert_same(program, replays=True)
 

@@ -12,7 +12,20 @@ from tests.optimizations.skipping import test_quantized as layers
 from tests.support.processes import started
 from wavelet.testing import as_large_model
 
-from .models import BATCH, SIZES, WORDS, Encoder, assert_close, assert_same, bert, gradients, llama, of_all, of_real, run
+from .models import (
+    BATCH,
+    SIZES,
+    WORDS,
+    Encoder,
+    assert_close,
+    assert_same,
+    bert,
+    gradients,
+    llama,
+    of_all,
+    of_real,
+    run,
+)
 
 TEXTS = [" ".join(f"w{3 + (5 * row + place) % 37}" for place in range(2 + row * 7 % 11)) for row in range(12)]
 
@@ -23,18 +36,21 @@ def tokenizer():
     vocabulary = {"[PAD]": 0, "[EOS]": 1, "[UNK]": 2, **{f"w{number}": number for number in range(3, WORDS)}}
     words = tokenizers.Tokenizer(tokenizers.models.WordLevel(vocabulary, "[UNK]"))
     words.pre_tokenizer = tokenizers.pre_tokenizers.WhitespaceSplit()
-    return transformers.PreTrainedTokenizerFast(tokenizer_object=words, pad_token="[PAD]", unk_token="[UNK]", eos_token="[EOS]")
+    return transformers.PreTrainedTokenizerFast(
+        tokenizer_object=words, pad_token="[PAD]", unk_token="[UNK]", eos_token="[EOS]"
+    )
 
 
 def trained(model, kind, config, columns, folder, **given):
     """Return how three steps with the trainer's defaults change the weights, and what it logs."""
-    import datasets
-
+    datasets = pytest.importorskip("datasets")
     before = copy.deepcopy(dict(model.named_parameters()))
     options = {"max_steps": 3, "per_device_train_batch_size": 4, "optim": "sgd", "learning_rate": 0.5, "use_cpu": True}
     quiet = {"report_to": [], "save_strategy": "no", "disable_tqdm": True, "logging_steps": 1}
     data = datasets.Dataset.from_dict(columns)
-    trainer = kind(model, args=config(str(folder), **options, **quiet), train_dataset=data, processing_class=tokenizer(), **given)
+    trainer = kind(
+        model, args=config(str(folder), **options, **quiet), train_dataset=data, processing_class=tokenizer(), **given
+    )
     trainer.train()
     logged = [value for name, value in trainer.state.log_history[0].items() if name != "grad_norm"]
     return {name: weight - before[name] for name, weight in model.named_parameters()}, torch.tensor(logged)
@@ -50,13 +66,17 @@ def test_the_trainer(tmp_path):
 
 
 def train_on_rank(folder, rank):
-    os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE="2", LOCAL_WORLD_SIZE="2", MASTER_ADDR="127.0.0.1")
+    os.environ.update(
+        RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE="2", LOCAL_WORLD_SIZE="2", MASTER_ADDR="127.0.0.1"
+    )
     torch.distributed.init_process_group("gloo", f"file://{folder}/meet", rank=rank, world_size=2)
 
     def predict(model):
         columns = {**(tokens := tokenizer()(TEXTS)), "labels": tokens["input_ids"]}
         collator = transformers.DataCollatorForTokenClassification(tokenizer())
-        return trained(model, transformers.Trainer, transformers.TrainingArguments, columns, folder, data_collator=collator)
+        return trained(
+            model, transformers.Trainer, transformers.TrainingArguments, columns, folder, data_collator=collator
+        )
 
     with as_large_model():
         assert_same(lambda model: classify(model, folder), bert, replays=False, tolerance=1e-3)
@@ -92,7 +112,9 @@ def test_dpo_with_its_defaults(tmp_path):
 
 
 def mixtral(**options):
-    config = transformers.MixtralConfig(**SIZES, num_attention_heads=4, num_key_value_heads=2, num_local_experts=4, **options)
+    config = transformers.MixtralConfig(
+        **SIZES, num_attention_heads=4, num_key_value_heads=2, num_local_experts=4, **options
+    )
     return transformers.MixtralForCausalLM(config)
 
 
@@ -134,7 +156,11 @@ def test_the_written_out_gelu_is_fused_unless_it_has_a_hook():
 
 
 def bitsandbytes_8_bits(threshold):
-    return pytest.importorskip("bitsandbytes.nn").Linear8bitLt(64, 64, has_fp16_weights=False, threshold=threshold).to("cpu")
+    return (
+        pytest.importorskip("bitsandbytes.nn")
+        .Linear8bitLt(64, 64, has_fp16_weights=False, threshold=threshold)
+        .to("cpu")
+    )
 
 
 QUANTIZED = {
@@ -167,10 +193,14 @@ def test_qlora(tmp_path):
     results = []
     for prepare in (lambda model: model), wavelet.optimize:
         torch.manual_seed(0)
-        config = transformers.BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True)
+        config = transformers.BitsAndBytesConfig(
+            load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True
+        )
         model = transformers.LlamaForCausalLM.from_pretrained(tmp_path, quantization_config=config, device_map="cpu")
         model = peft.prepare_model_for_kbit_training(model)
-        model = prepare(peft.get_peft_model(model, peft.LoraConfig(target_modules="all-linear", init_lora_weights=False)))
+        model = prepare(
+            peft.get_peft_model(model, peft.LoraConfig(target_modules="all-linear", init_lora_weights=False))
+        )
         results.append(gradients(model, model.train()(**BATCH).loss))
     assert_close(*results, tolerance=1e-3)
     savings = wavelet.savings(model)

@@ -15,7 +15,22 @@ import wavelet
 from wavelet._utils._torch.patches import PATCHES
 from wavelet.batch import cost
 
-from .models import BATCH, IDS, LABELS, MASK, Encoder, assert_close, assert_same, bert, gradients, llama, of_all, of_real, run, update
+from .models import (
+    BATCH,
+    IDS,
+    LABELS,
+    MASK,
+    Encoder,
+    assert_close,
+    assert_same,
+    bert,
+    gradients,
+    llama,
+    of_all,
+    of_real,
+    run,
+    update,
+)
 
 
 def test_a_loop_trains_as_before_and_its_code_runs_once_for_each_batch():
@@ -71,9 +86,10 @@ def test_an_interrupt_leaves_nothing_behind():
     def interrupt(*_):
         raise KeyboardInterrupt
 
-    model = wavelet.optimize(Encoder())
+    model, thresholds = wavelet.optimize(Encoder()), gc.get_threshold()
     with pytest.raises(KeyboardInterrupt):
         model(IDS, MASK, interrupt)
+    assert gc.get_threshold() == thresholds
     assert not torch.overrides.has_torch_function([IDS])
     assert type(nn.Linear(11, 3)(MASK.float()[None])) is torch.Tensor
     of_real(run(model))
@@ -122,7 +138,12 @@ def test_a_tiny_model_is_left_to_torch(monkeypatch):
 
 def test_with_all_switches_off_the_bits_are_torchs():
     names = "skip", "fast_dropout", "fast_attention", "fast_products", "channels_last"
-    assert_same(lambda model: gradients(model, of_real(run(model))), lambda: Encoder(dropout=0.3), tolerance=0, **dict.fromkeys(names, False))
+    assert_same(
+        lambda model: gradients(model, of_real(run(model))),
+        lambda: Encoder(dropout=0.3),
+        tolerance=0,
+        **dict.fromkeys(names, False),
+    )
 
 
 @pytest.mark.parametrize("whole", [False, True])

@@ -38,7 +38,9 @@ CALLS = {
     "inverted": lambda model: model(FEATURES, ~REAL),
     "inverted by name": lambda model: model(src_key_padding_mask=~REAL),
     "for attention": lambda model: model(mask=REAL[:, None, None]),
-    "causal and additive": lambda model: model(mask=torch.where(REAL[:, None, None].expand(-1, 1, 11, 11).tril(), 0, -1e9)),
+    "causal and additive": lambda model: model(
+        mask=torch.where(REAL[:, None, None].expand(-1, 1, 11, 11).tril(), 0, -1e9)
+    ),
     "beside others": lambda model: model(token_type_ids=0 * MASK, special_tokens_mask=1 - MASK, attention_mask=MASK),
 }
 

@@ -1,5 +1,6 @@
 """A late operator gets the operands and the settings that it had, and a tape holds no memory for long."""
 
+import contextlib
 import gc
 import sys
 import threading
@@ -185,10 +186,8 @@ def test_an_interrupted_replay_goes_on_at_the_next_read(monkeypatch):
 
         with monkeypatch.context() as patch:
             patch.setattr(torch, "layer_norm", interrupt_once)
-            try:
+            with contextlib.suppress(KeyboardInterrupt):
                 of_all(outputs)
-            except KeyboardInterrupt:
-                pass
         assert len(calls) == (0 if type(outputs) is torch.Tensor else 2)
         return gradients(model, of_all(outputs))
 
@@ -230,7 +229,13 @@ def test_a_tape_ends_with_its_tensors_and_then_costs_no_copy():
 
 
 def num_live_tapes(tensors):
-    return len({id(tensor.tape.current()) for tensor in tensors if type(tensor) is not torch.Tensor and tensor.tape.current().entries})
+    return len(
+        {
+            id(tensor.tape.current())
+            for tensor in tensors
+            if type(tensor) is not torch.Tensor and tensor.tape.current().entries
+        }
+    )
 
 
 def test_a_loop_that_keeps_its_last_outputs_never_replays():
@@ -238,7 +243,7 @@ def test_a_loop_that_keeps_its_last_outputs_never_replays():
     for _ in range(12):
         first = run(model)
         second = run(model)
-        tapes |= {first.tape, second.tape}
+        tapes |= {first.tape.current(), second.tape.current()}
         (of_real(first) + of_real(second)).backward()
         update(model)
     assert len(tapes) == 2
@@ -267,7 +272,7 @@ def test_an_evaluation_that_collects_its_predictions_holds_few_tapes(joins):
             kept.append(run(model).amax(-1))
             kept = [torch.cat(kept)] if joins else kept
             lazies = [tensor for tensor in kept if type(tensor) is not torch.Tensor and tensor.cell.value is None]
-            assert sum(tape.num_forwards for tape in {tensor.tape.current() for tensor in lazies}) <= 9
+            assert len({forward for tensor in lazies for forward, _ in tensor.tape.current().layers}) <= 9
         return kept
 
     assert_same(program, replays=True)
@@ -281,3 +286,15 @@ def test_collected_selections_let_go_of_their_tapes_without_a_replay():
         return kept
 
     assert_same(program, replays=False)
+
+
+def test_a_loop_inside_one_forward_frees_the_tapes_of_its_earlier_rounds():
+    class Looping(Encoder):
+        def forward(self, ids, mask):
+            tapes = []
+            for _ in range(4):
+                outputs = super().forward(ids, mask)
+                tapes.append(weakref.ref(outputs.tape.current()))
+            return [tape() is not None for tape in tapes]
+
+    assert run(wavelet.optimize(Looping())) == [False, False, False, True]

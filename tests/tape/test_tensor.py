@@ -123,7 +123,11 @@ def test_a_misspelled_or_changing_argument_goes_to_torch():
         index = numpy.array([0, 1])
         selected = run(model)[..., index]
         index += 2
-        return selected, run(model).mT.sum(1, keepdims=True), torch.ones(REAL.shape).masked_fill(run(model)[..., 0] > 0, 5)
+        return (
+            selected,
+            run(model).mT.sum(1, keepdims=True),
+            torch.ones(REAL.shape).masked_fill(run(model)[..., 0] > 0, 5),
+        )
 
     assert_same(program)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from weakref import WeakKeyDictionary
 
 from wavelet._utils._torch.copy_on_write import address_of
-from wavelet.tape.forward import ModelState
+from wavelet.tape.forward import ForwardPass, ModelState
 from wavelet.tape.tape import Tape
 
 _MAX_FORWARDS = 8
@@ -24,28 +24,24 @@ _AGES: WeakKeyDictionary[ModelState, WeakKeyDictionary[Tape, int]] = WeakKeyDict
 
 
 def watch(tape: Tape) -> None:
-    """End what is too old of a model's earlier tapes, and watch the tape of the forward that begins now."""
-    ages = _AGES.setdefault(tape.forward.model, WeakKeyDictionary())
+    """Note a tape on which a layer has begun to pack."""
+    _AGES.setdefault(tape.forward.model, WeakKeyDictionary()).setdefault(tape, 0)
+
+
+def end_old_tapes(model: ModelState) -> None:
+    """End what is too old of a model's tapes, as its next forward begins."""
+    ages = _AGES.setdefault(model, WeakKeyDictionary())
     live = dict.fromkeys(earlier.current() for earlier in list(ages) if earlier.current().entries)
-    num_forwards, latest_weights = 0, None
+    forwards: set[ForwardPass] = set()
+    latest_weights: dict[int, int] = {}
     for earlier in reversed(live):
-        num_forwards += earlier.num_forwards
-        is_too_old = num_forwards > _MAX_FORWARDS
-        if (weights := _private_weights(earlier)) is not None:
+        forwards.update(forward for forward, _ in earlier.layers)
+        is_too_old = len(forwards) > _MAX_FORWARDS
+        weight = earlier.weight
+        if weight is not None and weight.copy is not None and address_of(weight.copy) != address_of(weight.tensor):
             ages[earlier] = ages.get(earlier, 0) + 1
-            latest_weights = latest_weights or weights
-            is_too_old = is_too_old or weights != latest_weights or ages[earlier] > _MAX_AGE
+            is_latest = latest_weights.setdefault(id(weight.tensor), address_of(weight.copy)) == address_of(weight.copy)
+            is_too_old = is_too_old or not is_latest or ages[earlier] > _MAX_AGE
         if is_too_old:
             for tensor in earlier.live_tensors():
                 tensor.plain(_CAUSE)
-    for earlier in [earlier for earlier in list(ages) if not earlier.current().entries]:
-        del ages[earlier]
-    ages[tape] = 0
-
-
-def _private_weights(tape: Tape) -> int | None:
-    """Return the address of a tape's copy of a weight, if the model no longer shares it."""
-    weight = tape.weight
-    if weight is None or weight.copy is None or address_of(weight.copy) == address_of(weight.tensor):
-        return None
-    return address_of(weight.copy)

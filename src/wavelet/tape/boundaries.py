@@ -9,7 +9,7 @@ from typing import Any
 from torch import Tensor
 from torch.utils.checkpoint import CheckpointFunction
 
-from wavelet._utils._torch.ambient import has_usual_dispatch
+from wavelet._utils._torch.ambient import has_usual_dispatch, is_in_function
 from wavelet._utils._torch.autograd import SelfContainedFunction
 from wavelet._utils._torch.boundaries import tensors_for_ddp, tree_flatten, tree_unflatten
 from wavelet._utils._torch.interception import apply_own
@@ -33,24 +33,26 @@ def apply_function(apply: Any, function: type, args: tuple[Any, ...], kwargs: di
     has_substitutes = next(substitutes_in((args, kwargs)), None) is not None
     if forward is None and not has_substitutes:
         return run(*args, **kwargs)
-    with without_mode():
-        runs_block = function is CheckpointFunction and not here.is_in_function and has_usual_dispatch()
-        is_on_cpu = runs_block and all(arg.is_cpu for arg in args if isinstance(arg, Tensor))
-    if is_on_cpu:  # the random state of a GPU is not rewound
+    if function is CheckpointFunction and _can_pack_block(args):
         return checkpoint_reentrant(run, *args)
     with without_mode():
         if has_substitutes:
             return run_lazily(run, args, kwargs, function)
+        assert forward is not None
         rules = LIBRARY_RULES.get(library_name(function))
-        if forward is not None and rules is not None and len(args) > 1:
-            if (result := begin_packing(forward, run, args, kwargs, rules, args[1])) is not None:
-                return result
-        return run(*args, **kwargs)
+        result = begin_packing(forward, run, args, kwargs, rules, args[1]) if rules and len(args) > 1 else None
+        return run(*args, **kwargs) if result is None else result
+
+
+def _can_pack_block(args: tuple[Any, ...]) -> bool:
+    with without_mode():
+        is_on_cpu = all(arg.is_cpu for arg in args if isinstance(arg, Tensor))  # a GPU's random state is not rewound
+        return is_on_cpu and not is_in_function() and has_usual_dispatch()
 
 
 def _apply_outside_forward(apply: Any, /, *args: Any, **kwargs: Any) -> Any:
     """The function's backward may repeat code of its forward, which must then get the same dropout masks."""
-    with inside(None, is_idle=False, is_in_function=True):
+    with inside(None, is_idle=False):
         return apply(*args, **kwargs)
 
 

@@ -16,7 +16,7 @@ from wavelet.tape.held import HeldTensor
 from wavelet.tape.parts import KnownPart, Marked, Packed
 from wavelet.tape.rows import Compute, LazyRows
 from wavelet.tape.shadows import audit_entry
-from wavelet.tape.strides import CONTIGUOUS, Strides, has_usual_order, laid_out, strides_of, without_gaps
+from wavelet.tape.strides import CONTIGUOUS, Strides, has_usual_order, laid_out, strides_of
 from wavelet.tape.tape import Cell, Tape, TapeEntry
 from wavelet.tape.tensor import LazyTensor
 
@@ -43,15 +43,17 @@ class OperatorCall:
 
     Attributes:
         func, args, kwargs: The call.
+        name: The operator's name, without the underscores of a Python operator.
         lazies: The lazy tensors among the arguments.
         is_usual: Whether all other arguments are ordinary dense tensors, or cannot change.
         tape: The tape that gets the call.
     """
 
-    __slots__ = "_base", "_held", "_replay", "args", "func", "is_usual", "kwargs", "lazies", "tape"
+    __slots__ = "_base", "_held", "_replay", "args", "func", "is_usual", "kwargs", "lazies", "name", "tape"
 
     def __init__(self, func: Any, args: tuple[Any, ...], kwargs: dict[str, Any], tape: Tape) -> None:
         self.func, self.args, self.kwargs = func, args, kwargs
+        self.name: str = getattr(func, "__name__", "").strip("_")
         self.lazies: list[LazyTensor] = []
         self.is_usual = kwargs.get("out") is None
         self._examine(args)
@@ -63,11 +65,6 @@ class OperatorCall:
         self._replay: tuple[Any, tuple[Any, ...], dict[str, Any]] | None = None
 
     @property
-    def name(self) -> str:
-        """The operator's name, without the underscores of a Python operator."""
-        return str(self.func.__name__).strip("_")
-
-    @property
     def forward(self) -> ForwardPass:
         """The forward whose options and counts apply: the running one, or else the one that has made the operands."""
         return here.forward or self.tape.forward
@@ -75,20 +72,19 @@ class OperatorCall:
     @property
     def has_settled_operand(self) -> bool:
         """Whether a lazy argument has its true value already."""
-        return any([lazy.cell.value is not None for lazy in self.lazies])
+        for lazy in self.lazies:  # noqa: SIM110  (each operator asks twice, and a generator takes three times as long)
+            if lazy.cell.value is not None:
+                return True
+        return False
 
-    def elementwise_strides(self, shape: Sequence[int]) -> Strides:
-        """Return the strides of an elementwise result of this shape. Torch takes their order from the first operand."""
-        tensors = [value for value in (*self.args, *self.kwargs.values()) if isinstance(value, Tensor)]
-        geometries = [_geometry_of(tensor) for tensor in tensors]
-        if all([has_usual_order(*geometry) for geometry in geometries]):
-            return CONTIGUOUS
-        first_shape, first_strides = geometries[0]
-        return without_gaps(shape, first_strides) if first_shape == shape else None
+    @property
+    def may_be_alias(self) -> bool:
+        """Whether a rule has called `may_alias`."""
+        return self._base is not None
 
     def strides_of_copy(self) -> Strides:
-        """Return the strides of a new tensor whose layout may follow the lazy operands' in ways that are not modelled."""
-        return CONTIGUOUS if all([has_usual_order(*_geometry_of(lazy)) for lazy in self.lazies]) else None
+        """Return the strides of a new tensor whose layout may follow the lazy operands' in unmodelled ways."""
+        return CONTIGUOUS if all(has_usual_order(*geometry_of(lazy)) for lazy in self.lazies) else None
 
     def hold(self, tensor: Tensor) -> HeldTensor:
         """Keep an ordinary operand as it is now."""
@@ -117,10 +113,8 @@ class OperatorCall:
                 raise
             except Exception:  # torch takes the call, and raises its own error if the call is invalid
                 answer = None
-            if self.has_settled_operand:  # another thread has replayed the tape
-                return None
             if answer is not None:
-                return answer
+                return None if self.has_settled_operand else answer  # another thread may have replayed the tape
             self._base = self._replay = None
         return None
 
@@ -128,22 +122,24 @@ class OperatorCall:
         """Turn a rule's answer into tensors, and put the call on the tape if one of them is lazy."""
         if type(answer) is Packed or type(answer) is Marked:
             result = self._tensor_for(answer)
-            results: Sequence[Any] = (result,)
-        elif isinstance(answer, (tuple, list)):
+            self._record((result,))
+            return result
+        if isinstance(answer, (tuple, list)):
             results = [self._tensor_for(item) if isinstance(item, (Packed, Marked)) else item for item in answer]
-            result = type(answer)(results)
             if self._base is not None and self._base.aliases is not None:
                 self._base.aliases.may_be_written = False
-        else:
-            if self.tape.is_audited and type(answer) is Tensor:
-                audit_entry(self.func, self._entry([None]), [answer])
-            return answer
-        self._record(results)
-        return result
+            self._record(results)
+            return type(answer)(results)
+        if type(answer) is Tensor:
+            self._record((answer,))
+        return answer
 
     def write(self, part: KnownPart, computed_by: OperatorCall) -> None:
         """Give the first argument a new value, which another call has computed, and put this call on the tape."""
-        self._replay, self._held = computed_by._replay, computed_by._held
+        self._held = computed_by._held
+        if computed_by._replay is not None:
+            func, args, kwargs = computed_by._replay
+            self.replay_as(_in_place, func, *args, **kwargs)
         cell = Cell()
         entry = self._entry([cell])
         self.args[0].become(part, self.tape, cell)
@@ -191,21 +187,32 @@ class OperatorCall:
 
     def _entry(self, cells: Sequence[Cell | None]) -> TapeEntry:
         func, args, kwargs = self._replay or (self.func, self.args, self.kwargs)
-        frozen_kwargs = {name: self._frozen(value) for name, value in kwargs.items()} if kwargs else kwargs
-        return TapeEntry(func, self._frozen(args), frozen_kwargs, Ambient.now(), cells)
+        frozen_kwargs = dict(zip(kwargs, self._frozen(kwargs.values()), strict=True)) if kwargs else kwargs
+        return TapeEntry(func, tuple(self._frozen(args)), frozen_kwargs, Ambient.now(), cells)
 
-    def _frozen(self, value: Any) -> Any:
-        kind = type(value)
-        if kind in _CONSTANTS:
-            return value
-        if kind is LazyTensor:
-            return value.cell
-        if kind is tuple or kind is list:
-            return kind([self._frozen(item) for item in value])
-        return self.hold(value) if isinstance(value, Tensor) else value
+    def _frozen(self, values: Iterable[Any]) -> list[Any]:
+        """Return arguments as the tape keeps them."""
+        frozen: list[Any] = []
+        for value in values:
+            kind = type(value)
+            if kind is LazyTensor:
+                frozen.append(value.cell)
+            elif kind in _CONSTANTS:
+                frozen.append(value)
+            elif kind is tuple or kind is list:
+                frozen.append(kind(self._frozen(value)))
+            else:
+                frozen.append(self.hold(value) if isinstance(value, Tensor) else value)
+        return frozen
 
 
-def _geometry_of(tensor: Tensor) -> tuple[torch.Size, Strides]:
+def _in_place(func: Any, target: Tensor, *args: Any, **kwargs: Any) -> Tensor:
+    """Write an operator's result to its first argument, which so keeps its strides."""
+    return target.copy_(func(target, *args, **kwargs))
+
+
+def geometry_of(tensor: Tensor) -> tuple[torch.Size, Strides]:
+    """Return the shape and the strides that a lazy or ordinary tensor has in the plain loop."""
     if type(tensor) is LazyTensor:
         return tensor.part.shape, tensor.part.strides
     return tensor.shape, strides_of(tensor)

@@ -47,32 +47,31 @@ class CheckpointedBlock:
         self.inputs: dict[Cell, BlockInput] = {}
         self._outer: CheckpointedBlock | None = here.block
         self._forward = here.forward
-        self._may_begin = here.tape is not None
+        self._may_pack = here.may_pack
         with without_mode():
             calls = None if self._forward is None else here.calls.examined()
-        self._state = {"is_idle": here.is_idle, "is_in_function": here.is_in_function, "calls": calls}
+        self._state = {"is_idle": here.is_idle, "calls": calls}
         self._twins: dict[Cell, LazyTensor] | None = None
 
     @contextmanager
     def running(self) -> Iterator[None]:
         """Surround the block's forward."""
-        tape, here.block = here.tape, self
+        here.block = self
         try:
             yield
         finally:
             here.block, self._outer = self._outer, None
             if here.block is None:
-                here.tape = tape
+                here.tape = None
 
     @contextmanager
-    def recomputing(self, *, may_begin: bool = True) -> Iterator[None]:
+    def recomputing(self, *, may_pack: bool = True) -> Iterator[None]:
         """Surround a recomputation, which continues the forward that the block was part of."""
         forward = self._forward
-        may_begin = may_begin and self._may_begin
-        tape = Tape(forward, is_recomputation=True) if forward is not None and may_begin else None
+        tape = None if forward is None else Tape(forward, is_recomputation=True)
         self._twins = {}
         try:
-            with inside(forward, block=self, tape=tape, **self._state):
+            with inside(forward, block=self, tape=tape, may_pack=may_pack and self._may_pack, **self._state):
                 yield
         finally:
             self._twins = None

@@ -17,7 +17,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from wavelet._utils._torch.ambient import dynamo_callback, has_usual_dispatch, never_compiled
+from wavelet._utils._torch.ambient import dynamo_callback, has_usual_dispatch, is_in_function, never_compiled
+from wavelet._utils._torch.dropped_arguments import with_dropped_arguments
 from wavelet.tape import rules  # noqa: F401  (it fills the tables)
 from wavelet.tape.call import OperatorCall
 from wavelet.tape.forward import here, run_on_ordinary
@@ -30,11 +31,12 @@ from wavelet.tape.substitute import Substitute, replaced, substitutes_in, unwrap
 from wavelet.tape.tape import Cell
 from wavelet.tape.tensor import LazyTensor
 
-_PROPERTIES = "dtype device layout requires_grad is_leaf is_cpu is_cuda is_mps is_xpu is_meta is_nested is_sparse"
+_PROPERTIES = "device layout requires_grad is_leaf is_cpu is_cuda is_mps is_xpu is_meta is_nested is_sparse"
 _METADATA = frozenset(
     {
         *(Tensor.is_floating_point, torch.is_floating_point, Tensor.is_complex, torch.is_complex, Tensor.element_size),
-        *(Tensor.is_inference, Tensor.get_device, *(getattr(Tensor, name).__get__ for name in _PROPERTIES.split())),
+        *(Tensor.is_inference, torch.is_inference, Tensor.get_device),
+        *(getattr(Tensor, name).__get__ for name in _PROPERTIES.split()),
     }
 )
 """The questions that a tensor's rows answer as the tensor does."""
@@ -43,7 +45,7 @@ _SIZES = frozenset({Tensor.numel, torch.numel, Tensor.nelement, Tensor.ndimensio
 
 @never_compiled(callees_too=False)
 def _torch_function(_: type, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-    return _dispatch(func, args, kwargs or {}, is_compiled=bool(dynamo_callback()))
+    return _dispatch(func, args, with_dropped_arguments(func, kwargs), is_compiled=bool(dynamo_callback()))
 
 
 # The rules make lazy tensors, so the class cannot import them.
@@ -75,14 +77,16 @@ def run_lazily(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any], operato
     if here.block is not None:
         args, kwargs = replaced((args, kwargs), here.block.operand)
     first = args[0] if args and type(args[0]) is LazyTensor else next(substitutes_in((args, kwargs)), None)
-    if type(first) is not LazyTensor or here.is_in_function or not has_usual_dispatch():
+    if type(first) is not LazyTensor or is_in_function() or not has_usual_dispatch():
         return _on_true_values(func, args, kwargs, operator)
     call = OperatorCall(func, args, kwargs, first.tape)
     if call.has_settled_operand:
         return _on_true_values(func, args, kwargs, operator, keeps_lazy=True)
     if func in OUT_OF_PLACE or kwargs.get("inplace"):
-        if call.is_usual and first is args[0] and _write(call, first):
+        if call.is_usual and args and first is args[0] and _write(call, first):
             return None if func is Tensor.__setitem__ else first
+        if func is Tensor.scatter_add_ and call.is_usual and type(args[0]) is Tensor and _write_known(call):
+            return args[0]
     elif (answer := call.answer(_rules_for(call, operator))) is not None:
         return call.result(answer)
     if call.is_usual and not call.has_settled_operand and (result := run_on_known_values(call)) is not NOT_RUN:
@@ -114,6 +118,17 @@ def _write(call: OperatorCall, target: LazyTensor) -> bool:
     return written is not None
 
 
+def _write_known(call: OperatorCall) -> bool:
+    """Write to an ordinary tensor what the operator out of place returns, if all of that is known."""
+    target, *others = call.args
+    out_of_place = OperatorCall(OUT_OF_PLACE[call.func], (target, *others), call.kwargs, call.tape)
+    answer = out_of_place.answer(RULES[out_of_place.func])
+    is_known = type(answer) is Marked and answer.is_known
+    if is_known:
+        target.copy_(answer.values)
+    return is_known
+
+
 def _as_written(call: OperatorCall, answer: Any, target: KnownPart) -> KnownPart | None:
     """Return the answer of an operator as the new value of ``target``, if torch could write it there."""
     if type(answer) is Tensor:
@@ -128,8 +143,9 @@ def _as_written(call: OperatorCall, answer: Any, target: KnownPart) -> KnownPart
             answer = answer.with_rows(call.rows(lambda _, rows: rows.to(dtype), answer.rows), None)
         else:
             answer = Marked(answer.values.to(dtype), answer.unknown, answer.tokens, None)
-    answer.strides = target.strides
-    return answer
+    written: KnownPart = answer
+    written.strides = target.strides
+    return written
 
 
 def _on_true_values(
@@ -154,4 +170,6 @@ def _on_true_values(
         # ``nn.Parameter`` requires that this keeps the type.
         part = Marked(result, None, args[0].part.tokens, strides_of(result)).without_values()
         return LazyTensor.of(part, args[0].tape, Cell(result))
+    if type(result) is tuple:
+        return tuple(substitute_of.get(id(item), item) for item in result)
     return substitute_of.get(id(result), result)  # an operator that returns its operand keeps doing so

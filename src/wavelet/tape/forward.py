@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 import torch
 
 from wavelet._utils._torch.ambient import has_usual_dispatch
-from wavelet.tape.held import HeldTensors
+from wavelet.tape.held import HeldTensor
 from wavelet.tape.learning import Experience
 from wavelet.tape.savings import Savings
 
@@ -54,23 +54,21 @@ class ForwardPass:
 
     Args:
         model: The state of the model that the module belongs to.
-        may_pack: Whether layers may begin to return lazy tensors.
 
     Attributes:
         paused: The layers that must not begin to pack. A recomputation must see the same ones as its forward.
-        masks: The attention masks that the kernel has read, since most models pass one mask to all layers.
+        masks: The attention masks that the kernel has read, by their ids. Most models pass one mask to all layers.
     """
 
-    def __init__(self, model: ModelState, *, may_pack: bool) -> None:
+    def __init__(self, model: ModelState) -> None:
         self.model = model
         self.switches, self.savings = model.switches, model.savings
-        self.may_pack = may_pack
         self.experience = model.training if torch.is_grad_enabled() else model.evaluation
         self.number = self.experience.num_forwards
         self.paused: frozenset[Hashable] = self.experience.begin_forward()
         self.savings.forwards += 1
         self.is_audited = bool(self.switches.audit and self.savings.forwards % self.switches.audit == 0)
-        self.masks = HeldTensors()
+        self.masks: dict[int, HeldTensor] = {}
 
     def run(self, func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Run an operator on ordinary tensors, by the first handler that takes it, or else by torch."""
@@ -102,15 +100,15 @@ class _Here(threading.local):
     Attributes:
         forward: The optimized forward that is running.
         is_idle: Whether the thread is inside a call that torch runs alone, whose submodules need not be examined.
-        is_in_function: Whether it is inside the forward of a custom autograd function, which must get no lazy tensor.
         calls: The innermost `wavelet.tape.padding.CallFrame`, whose arguments say where the padding is.
-        tape: The `wavelet.tape.tape.Tape` on which layers record when they begin to pack.
+        may_pack: Whether layers may begin to return lazy tensors.
+        tape: Inside a checkpointed block, the `wavelet.tape.tape.Tape` that all its lazy tensors share.
         block: The innermost `wavelet.tape.checkpointing.CheckpointedBlock`.
     """
 
     forward: ForwardPass | None = None
     is_idle = False
-    is_in_function = False
+    may_pack = False
     calls: Any = None
     tape: Any = None
     block: Any = None

@@ -77,8 +77,8 @@ def _grad(func: Any, outputs: Any, inputs: Sequence[Any], **options: Any) -> tup
     return tuple(results)
 
 
-def _backward(func: Any, tensors: Any, *, inputs: Sequence[Any] | None = None, **options: Any) -> None:
-    if inputs:
+def _backward(func: Any, tensors: Any, *, inputs: Any = None, **options: Any) -> None:
+    if inputs is not None:
         inputs = [inputs] if isinstance(inputs, Tensor) else inputs
         for tensor in inputs:
             if isinstance(tensor, LazyTensor) and not tensor.plain(func).is_leaf:
@@ -157,7 +157,7 @@ class _OncePerBackward:
 def _get_node(func: Any, tensor: LazyTensor) -> Any:
     if tensor.cell.value is None and not tensor.part.like.requires_grad:
         return None
-    node = tensor.plain(func).grad_fn
+    node: Any = tensor.plain(func).grad_fn
     pieces = [piece for piece in tensor.part.pieces if piece.values.requires_grad]
     if node is not None and pieces and not node.metadata.get("wavelet"):
         node.metadata["wavelet"] = True

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from typing import Any
+from weakref import WeakValueDictionary
 
 import torch
 from torch import Tensor, nn
 
-from wavelet._utils._torch.copy_on_write import address_of, lazy_clone
+from wavelet._utils._torch.copy_on_write import address_of, lazy_clone, storage_id_of
 from wavelet._utils._torch.tensors import base_of, version_of
 from wavelet.tape.errors import LazyTensorError
 
-_SMALL = 4096
+SMALL = 4096
 """Up to so many elements, a copy takes no longer than finding out whether it can be avoided."""
 _WORD_BYTES = 8
 
@@ -22,18 +23,19 @@ class HeldTensor:
     A quantized weight gets no copy, since its kernels ask for write access, and nothing trains it.
     """
 
-    __slots__ = "__weakref__", "_facts", "_version", "copy", "tensor"
+    __slots__ = "__weakref__", "_facts", "_storage_id", "_version", "copy", "tensor"
 
     def __init__(self, tensor: Tensor) -> None:
         self.tensor = tensor
         self._version = version_of(tensor)
         self._facts = _facts_of(tensor)
         self.copy = _copy_of(tensor)
+        self._storage_id = None if self.copy is None else storage_id_of(tensor)
 
     @property
     def is_large_weight(self) -> bool:
         """Whether a private copy of the operand would take memory that the plain loop does not."""
-        return self.copy is not None and self.copy.numel() > _SMALL and _is_weight(self.tensor)
+        return self.copy is not None and self.copy.numel() > SMALL and _is_weight(self.tensor)
 
     def is_current(self) -> bool:
         """Whether the operand is still as it was."""
@@ -47,8 +49,13 @@ class HeldTensor:
             raise LazyTensorError("a quantized weight was changed before the padding of its layer was read")
         return self.copy
 
-    def was_written_unseen(self) -> bool:
-        """Whether the values have changed without autograd's knowledge, so that torch's backward reads the new ones."""
+    def was_written_unseen(self, *, is_saved_as_view: bool) -> bool:
+        """Whether the values have changed without autograd's knowledge, so that torch's backward reads the new ones.
+
+        A view keeps the old values if other memory was assigned to ``.data``.
+        """
+        if is_saved_as_view and self.copy is not None and storage_id_of(self.tensor) != self._storage_id:
+            return False
         return version_of(self.tensor) == self._version and not self._has_values()
 
     def _has_values(self) -> bool:
@@ -66,23 +73,15 @@ class HeldTensor:
         return _have_same_bits(tensor, copy)
 
 
-class HeldTensors:
-    """Holds operands, with one copy for a large one that many operators get, such as a mask."""
+_HELD_BY_ID: WeakValueDictionary[int, HeldTensor] = WeakValueDictionary()
 
-    def __init__(self) -> None:
-        self._by_id: dict[int, HeldTensor] = {}
 
-    def hold(self, tensor: Tensor) -> HeldTensor:
-        """Return the same object as the last time, if and only if the tensor has not changed since."""
-        held = self._by_id.get(id(tensor))
-        needs_gradient = tensor.requires_grad and torch.is_grad_enabled()
-        if held is None or not held.is_current() or (needs_gradient and not _has_gradient(held)):
-            held = self._by_id[id(tensor)] = HeldTensor(tensor)
-        return held
-
-    def clear(self) -> None:
-        """Let go of all operands."""
-        self._by_id.clear()
+def hold_shared(tensor: Tensor) -> HeldTensor:
+    """Hold a large operand that many operators may get, such as a mask, with one copy while it does not change."""
+    held = _HELD_BY_ID.get(id(tensor))
+    if held is None or not _suits_grad_mode(held) or not held.is_current():
+        held = _HELD_BY_ID[id(tensor)] = HeldTensor(tensor)
+    return held
 
 
 def distinct_part(tensor: Tensor) -> Tensor:
@@ -93,10 +92,13 @@ def distinct_part(tensor: Tensor) -> Tensor:
     return tensor[tuple(slice(1) if stride == 0 else slice(None) for stride in strides)]
 
 
-def refuse_gradient_after_unseen_write(results: Any, operands: list[HeldTensor]) -> None:
-    """Make the backward of a late operator raise, if torch's would read other values than the forward has."""
+def refuse_gradient_after_unseen_write(results: Any, operands: list[HeldTensor], *, is_linear: bool) -> None:
+    """Make the backward of a late operator raise, if torch's would read other values than the forward has.
+
+    ``F.linear`` saves a view of its weight, where other operators save the tensor itself.
+    """
     differentiable = [result for result in results if isinstance(result, Tensor) and result.requires_grad]
-    if differentiable and any(operand.was_written_unseen() for operand in operands):
+    if differentiable and any(operand.was_written_unseen(is_saved_as_view=is_linear) for operand in operands):
         for result in differentiable:
             result.register_hook(_refuse_gradient)
 
@@ -105,8 +107,11 @@ def _refuse_gradient(_: Tensor) -> None:
     raise LazyTensorError("an operand was written through .data or NumPy between the forward and its backward")
 
 
-def _has_gradient(held: HeldTensor) -> bool:
-    return held.copy is None or held.copy.requires_grad
+def _suits_grad_mode(held: HeldTensor) -> bool:
+    """Whether a copy that may be from an evaluation can serve in a graph, if one is recorded now."""
+    if held.copy is None or not torch.is_grad_enabled():
+        return True
+    return held.copy.requires_grad == held.tensor.requires_grad and not held.copy.is_inference()
 
 
 def _facts_of(tensor: Tensor) -> tuple[Any, ...]:
@@ -120,7 +125,7 @@ def _is_weight(tensor: Tensor) -> bool:
 def _copy_of(tensor: Tensor) -> Tensor | None:
     if type(tensor) not in (Tensor, nn.Parameter):
         return None
-    if tensor.numel() > _SMALL and _is_weight(tensor):
+    if tensor.numel() > SMALL and _is_weight(tensor):
         if not tensor.is_floating_point():
             return None
         if (clone := lazy_clone(tensor)) is not None:

@@ -11,8 +11,10 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from wavelet._utils._torch.ambient import dynamo_callback, never_compiled, without_function_mode
+from wavelet._utils._torch.dropped_arguments import with_dropped_arguments
 from wavelet.tape import dispatch  # noqa: F401  (it gives lazy tensors their operators)
 from wavelet.tape.forward import ForwardPass, here
+from wavelet.tape.images import dispatch as image_dispatch  # noqa: F401  (it does so for image tensors)
 from wavelet.tape.kernels import attention, dropout  # noqa: F401  (they register their handlers)
 from wavelet.tape.rulebook import COMPOSITES
 from wavelet.tape.substitute import Substitute
@@ -28,6 +30,7 @@ class ForwardMode(TorchFunctionMode):
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if torch.compiler.is_compiling() or dynamo_callback():
             return func(*args, **(kwargs or {}))
+        kwargs = with_dropped_arguments(func, kwargs)
         if func in COMPOSITES:
             with self:
                 return COMPOSITES[func](*args, **(kwargs or {}))

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable
+import gc
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import lru_cache, partial
 from typing import Any
 
@@ -29,7 +31,6 @@ from wavelet.tape.rules.layers import LayerCount
 from wavelet.tape.rules.operands import as_rows, leading_part
 from wavelet.tape.strides import CONTIGUOUS
 from wavelet.tape.substitute import unwrapped
-from wavelet.tape.tape import Tape
 from wavelet.tape.tensor import LazyTensor
 
 MARK = "_wavelet"
@@ -38,6 +39,8 @@ _MIN_LAYER_WORK = 20
 """The work of a mean layer, in `cost.MIN_WORK`, from which a forward pays for intercepting its operators."""
 _MAX_FEATURES = 1024
 """An input whose last dimension is longer, such as a waveform, counts as several tokens."""
+_OBJECTS_PER_COLLECTION = 100_000
+"""More than the tape of a model with a hundred layers has."""
 _WRITTEN_OUT_GELUS = frozenset({"NewGELUActivation", "FastGELUActivation", "AccurateGELUActivation"})
 """These compute the approximation by tanh in eight operators, which keep four large tensors where torch's keeps one."""
 
@@ -61,7 +64,7 @@ def intercepting(original: _Call) -> _Call:
     return call_module
 
 
-def _call_outermost(original: _Call, module: nn.Module, model: ModelState, args: Any, kwargs: Any) -> Any:
+def _call_outermost(original: _Call, module: Any, model: ModelState, args: Any, kwargs: Any) -> Any:
     tensors = [tensor for _, tensor in named_tensors((args, kwargs), depth=4)]
     if not tensors:  # the batch is an object of the user's, so the submodules decide
         return original(module, *args, **kwargs)
@@ -77,17 +80,34 @@ def _call_outermost(original: _Call, module: nn.Module, model: ModelState, args:
     # A block around the whole call would not be recomputed with the same hints. A cache outlives its forward.
     is_repeatable = saved_tensor_hooks() is None and here.block is None
     shows_all_tokens = kwargs.get("past_key_values") is not None or kwargs.get("output_attentions") is True
-    forward = ForwardPass(model, may_pack=is_repeatable and not shows_all_tokens)
-    tape = here.tape
+    forward = ForwardPass(model)
     if here.block is None:
-        aging.watch(tape := Tape(forward))
+        aging.end_old_tapes(model)
     if shows_all_tokens:  # or each generated token would unpack an encoder's output again
         unwrapped(tuple(tensors), {}, "a forward with a cache or with output_attentions")
+    calls = CallFrame(None, model, module, args, kwargs)
     try:
-        with inside(forward, calls=CallFrame(None, model, module, args, kwargs), tape=tape):
+        with _with_fewer_collections(), inside(forward, calls=calls, may_pack=is_repeatable and not shows_all_tokens):
             return _rule_for(type(module))(original, module, args, kwargs)
     finally:
         forward.masks.clear()
+
+
+@contextmanager
+def _with_fewer_collections() -> Iterator[None]:
+    """Postpone Python's garbage collection, for which a tape's thousands of objects would count as long-lived.
+
+    They would set off a search of all the program's objects every few steps, and so take a fifth of the host's time.
+    """
+    threshold, *others = gc.get_threshold()
+    is_raised = 0 < threshold < _OBJECTS_PER_COLLECTION  # another thread may have raised it already
+    if is_raised:
+        gc.set_threshold(_OBJECTS_PER_COLLECTION, *others)
+    try:
+        yield
+    finally:
+        if is_raised:
+            gc.set_threshold(threshold, *others)
 
 
 def _num_tokens(tensor: Tensor) -> float:
@@ -97,7 +117,7 @@ def _num_tokens(tensor: Tensor) -> float:
     return shape.numel() / min(shape[-1] or 1, _MAX_FEATURES) if tensor.is_floating_point() else shape.numel()
 
 
-def _call_inside(original: _Call, module: nn.Module, args: Any, kwargs: Any) -> Any:
+def _call_inside(original: _Call, module: Any, args: Any, kwargs: Any) -> Any:
     call = _rule_for(type(module))
     if not child_table(module):
         return call(original, module, args, kwargs)
@@ -111,7 +131,7 @@ def _call_inside(original: _Call, module: nn.Module, args: Any, kwargs: Any) -> 
 
 
 @lru_cache(maxsize=1024)  # more than any program has classes of modules, and yet a bound for those made at run time
-def _rule_for(kind: type[nn.Module]) -> _Call:
+def _rule_for(kind: type) -> _Call:
     if any(base.__name__ == "FSDPModule" for base in kind.__mro__):
         return _call_sharded
     if issubclass(kind, nn.TransformerEncoder):
@@ -135,7 +155,7 @@ def _is_unobserved(module: nn.Module) -> bool:
 
 def _call_sharded(original: _Call, module: nn.Module, args: Any, kwargs: Any) -> Any:
     """FSDP2 frees each weight after its use, which a tape would prevent."""
-    with inside(here.forward, tape=None):
+    with inside(here.forward, may_pack=False):
         with without_mode():
             args, kwargs = unwrapped(args, kwargs, "a module that FSDP shards")
         return original(module, *args, **kwargs)

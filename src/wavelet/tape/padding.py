@@ -37,11 +37,12 @@ _IGNORED_LABEL = -100
 class CallFrame:
     """The arguments of one running call of a module, which are examined only if a layer asks for the padding."""
 
-    __slots__ = "_arguments", "_found", "_model", "_module", "_seen", "parent"
+    __slots__ = "_arguments", "_found", "_kind", "_model", "_seen", "parent"
 
     def __init__(self, parent: CallFrame | None, model: ModelState, module: nn.Module, args: Any, kwargs: Any) -> None:
         self.parent = parent
-        self._model, self._module, self._arguments = model, module, (args, kwargs)
+        self._model, self._arguments = model, (args, kwargs)
+        self._kind: type = type(module)
         self._found: dict[Grid, RealTokens] | None = None
         self._seen: dict[int, tuple[Tensor, Any]] = {} if parent is None else parent._seen
 
@@ -66,7 +67,7 @@ class CallFrame:
 
     def _own_tokens(self) -> dict[Grid, RealTokens]:
         args, kwargs = self._arguments
-        names = _parameter_names(type(self._module))
+        names = _parameter_names(self._kind)
         given = {
             **kwargs,
             **{names[place] if place < len(names) else "": arg for place, arg in enumerate(args[: len(names)])},
@@ -122,7 +123,7 @@ def _is_dataclass_instance(value: Any) -> bool:
 
 
 @lru_cache(maxsize=1024)  # more than any program has classes of modules, and yet a bound for those made at run time
-def _parameter_names(kind: type[nn.Module]) -> tuple[str, ...]:
+def _parameter_names(kind: Any) -> tuple[str, ...]:
     try:
         parameters = list(inspect.signature(kind.forward).parameters.values())[1:]
     except (TypeError, ValueError, AttributeError):  # as for a scripted module

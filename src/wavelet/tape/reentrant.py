@@ -26,7 +26,7 @@ from wavelet.tape.tensor import LazyTensor
 
 
 def checkpoint_reentrant(apply: Callable[..., Any], function: Any, preserves_rng: bool, *args: Any) -> Any:
-    """Return what ``apply(function, preserves_rng, *args)`` would, where ``apply`` is torch's ``CheckpointFunction``."""
+    """Return what ``apply(function, preserves_rng, *args)`` would, which applies torch's ``CheckpointFunction``."""
     block, random_state = CheckpointedBlock(is_reentrant=True), torch.get_rng_state()
     with block.running():
         with without_mode():
@@ -35,7 +35,9 @@ def checkpoint_reentrant(apply: Callable[..., Any], function: Any, preserves_rng
             returned = function(*inputs)
         with without_mode():
             outputs = list(returned) if isinstance(returned, tuple) else [returned]
-            outputs = [_lazy_or_plain(block.operand(item)) if isinstance(item, Substitute) else item for item in outputs]
+            outputs = [
+                _lazy_or_plain(block.operand(item)) if isinstance(item, Substitute) else item for item in outputs
+            ]
     with without_mode():
         results = _with_node(partial(_make_node, apply, preserves_rng, random_state), block, function, inputs, outputs)
     return tuple(results) if isinstance(returned, tuple) else results[0]
@@ -99,7 +101,7 @@ def _recompute_known(
 
 
 def _recompute_densely(block: CheckpointedBlock, function: Any, places: list[int], *args: Any) -> tuple[Any, ...]:
-    with block.recomputing(may_begin=False):
+    with block.recomputing(may_pack=False):
         outputs = as_results(function(*args))
         with without_mode():
             return tuple(_in_form(block, outputs[place], None) for place in places)

@@ -21,6 +21,8 @@ LOCK = threading.RLock()
 """Held while late work runs, so that threads which read the same tensor compute it once."""
 _MAX_DEPTH = 60
 """The most operators that wait in a chain. They are computed by recursion, which Python limits."""
+_NO_ROWS = torch.zeros(0, dtype=torch.long, device="cpu")
+"""The wanted rows of the call that only finds the form of a result. Any device takes an index from the CPU."""
 
 Compute = Callable[..., Tensor]
 """Takes the numbers of the wanted rows, or None for all, and then the operands. Of those that are rows, it gets the
@@ -57,7 +59,8 @@ class LazyRows:
         like: A tensor with the dtype, the graph and the shape of one row. It has all rows, or none while they wait.
         step: The operator that computes the rows, or None once all are computed.
         pieces: All that was computed. A gradient of these rows is the sum of the gradients of the pieces.
-        is_bypassed: Whether a fused kernel has used the rows without computing them, so that no piece has that gradient.
+        is_bypassed: Whether a fused kernel has used the rows without computing them, so that no piece has its gradient.
+        depth: The number of operators that wait in the longest chain up to these rows.
     """
 
     __slots__ = "depth", "is_bypassed", "like", "pieces", "step"
@@ -83,13 +86,14 @@ class LazyRows:
 
         Nothing waits under saved-tensor hooks, since a checkpointed block must save the same when it is recomputed.
         """
-        sources = [operand for operand in operands if type(operand) in _SOURCES]
-        depth = max([source.depth for source in sources], default=0)
+        depth = 0
+        for operand in operands:
+            if type(operand) in _SOURCES and operand.depth > depth:
+                depth = operand.depth
         if not (waits or depth) or depth >= _MAX_DEPTH or saved_tensor_hooks() is not None:
-            return cls(_run(compute, None, [_rows_of(operand, None) for operand in operands]))
+            return cls(_run(compute, None, [item.get() if type(item) in _SOURCES else item for item in operands]))
         held = [hold(operand) if isinstance(operand, Tensor) else operand for operand in operands]
-        no_rows = torch.zeros(0, dtype=torch.long, device=sources[0].like.device)
-        like = compute(no_rows, *[operand.like[:0] if type(operand) in _SOURCES else operand for operand in operands])
+        like = compute(_NO_ROWS, *[_without_rows(item) if type(item) in _SOURCES else item for item in operands])
         return cls(like, WaitingStep(compute, held, Ambient.now(), role), depth + 1)
 
     def get(self, wanted: Tensor | None = None) -> Tensor:
@@ -160,13 +164,17 @@ def keep_values(target: Tensor, index: tuple[Any, ...], earlier: Tensor) -> None
         target.data[index] = earlier.detach().clone()  # the two may share their memory
 
 
+def _without_rows(source: LazyRows | SelectedRows) -> Tensor:
+    return source.like if source.depth else source.like[:0]
+
+
 def _rows_of(operand: Any, wanted: Tensor | None) -> Any:
     return operand.get(wanted) if type(operand) in _SOURCES else operand
 
 
 def _run(compute: Compute, wanted: Tensor | None, operands: list[Any]) -> Tensor:
     """Each result is a tensor of its own, so that the gradient of one lazy tensor is not taken for another's."""
-    values = compute(wanted, *operands)
+    values: Tensor = compute(wanted, *operands)
     for operand in operands:
         if operand is values:
             return values.view_as(values)
@@ -178,5 +186,5 @@ def _run_late(step: WaitingStep, wanted: Tensor | None) -> Tensor:
         operands = [item.get() if type(item) is HeldTensor else _rows_of(item, wanted) for item in step.operands]
         values = _run(step.compute, wanted, operands)
     held = [item for item in step.operands if type(item) is HeldTensor]
-    refuse_gradient_after_unseen_write([values], held)
+    refuse_gradient_after_unseen_write([values], held, is_linear=getattr(step.role, "transposes", False))
     return values

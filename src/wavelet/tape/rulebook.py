@@ -35,15 +35,17 @@ these rules get arguments of any type."""
 OUT_OF_PLACE: dict[Any, Any] = {}
 """For each operator that writes to its first argument, one that returns the written value instead."""
 
-_CONVERSIONS_TO_NUMBERS = "bool", "int", "float"
-"""These name both a conversion of the dtype and, as Python operators, a read of the value."""
+_PYTHON_OPERATORS = "and or xor invert eq rsub rdiv floordiv pow rpow getitem"
+"""Those that reach a lazy tensor as themselves. Torch passes the others on as methods, such as ``+`` as ``add``."""
+_CALLING_METHODS = F.tanh, F.sigmoid
+"""These only call the method of the same name."""
 
 
 def named(names: str) -> list[Any]:
     """Return the functions, methods and Python operators that torch has under some names."""
     found = [getattr(space, name, None) for name in names.split() for space in (torch, Tensor, F)]
-    found += [getattr(Tensor, f"__{name}__", None) for name in names.split() if name not in _CONVERSIONS_TO_NUMBERS]
-    return [operator for operator in dict.fromkeys(found) if callable(operator)]
+    found += [getattr(Tensor, f"__{name}__", None) for name in names.split() if name in _PYTHON_OPERATORS.split()]
+    return [operator for operator in dict.fromkeys(found) if callable(operator) and operator not in _CALLING_METHODS]
 
 
 def rule(names: str = "", *operators: Any) -> Callable[[_Rule], _Rule]:

@@ -52,7 +52,7 @@ class Savings:
 
     @property
     def computed(self) -> float:
-        """The share of the plain loop's multiplications in linear layers that was made. Replays can raise it above 1."""
+        """The share of the plain loop's multiplications in linear layers that was made, including the replays."""
         return self.multiplications / self.plain_multiplications if self.plain_multiplications else 1.0
 
     def __str__(self) -> str:

@@ -1,7 +1,7 @@
 """The tape: the operators whose results are not computed in full, in the order of the program.
 
 Replaying it gives every lazy tensor the plain loop's values, views and gradient. It calls none of the user's code.
-Only lazy tensors and a running forward hold a tape, so the tape and its copies end with the last of them.
+Only lazy tensors hold a tape, so the tape and its copies end with the last of them.
 """
 
 from __future__ import annotations
@@ -11,10 +11,11 @@ from collections.abc import Callable, Hashable, Sequence
 from typing import Any, NamedTuple
 
 from torch import Tensor
+from torch.nn import functional as F
 
 from wavelet._utils._torch.ambient import Ambient, never_compiled
 from wavelet.tape.forward import ForwardPass
-from wavelet.tape.held import HeldTensor, HeldTensors, refuse_gradient_after_unseen_write
+from wavelet.tape.held import SMALL, HeldTensor, hold_shared, refuse_gradient_after_unseen_write
 from wavelet.tape.parts import KnownPart
 from wavelet.tape.rows import LOCK
 from wavelet.tape.savings import ReplayCause
@@ -58,7 +59,7 @@ class TapeEntry(NamedTuple):
 
 
 class Tape:
-    """The recorded operators of one forward, and of all that is computed from its lazy tensors.
+    """The recorded operators from a layer that has begun to pack on. Tapes join where their tensors meet.
 
     Args:
         forward: The forward in which packing began.
@@ -69,7 +70,6 @@ class Tape:
         plain_multiplications: What these layers multiply in a replay.
         multiplications: What they have multiplied for the real tokens.
         weight: One large weight that it holds, if possible a trained one, which shows whether there was an update.
-        num_forwards: The forwards whose entries it has.
     """
 
     def __init__(self, forward: ForwardPass, *, is_recomputation: bool = False) -> None:
@@ -80,10 +80,8 @@ class Tape:
         self.layers: list[tuple[ForwardPass, Hashable]] = []
         self.plain_multiplications = 0
         self.multiplications = [0]  # a list, which waiting rows add to without holding the tape
-        self._operands = HeldTensors()
         self._joined_to: Tape | None = None
         self.weight: HeldTensor | None = None
-        self.num_forwards = 1
 
     def current(self) -> Tape:
         """Return the tape that has this one's entries now."""
@@ -97,7 +95,6 @@ class Tape:
         if other is self:
             return
         self.entries += other.entries
-        self.num_forwards += other.num_forwards
         self.layers += other.layers
         self.plain_multiplications += other.plain_multiplications
         self.multiplications[0] += other.multiplications[0]
@@ -109,7 +106,9 @@ class Tape:
 
     def hold(self, tensor: Tensor) -> HeldTensor:
         """Keep an ordinary operand as it is now."""
-        held = self._operands.hold(tensor)
+        if tensor.numel() <= SMALL:
+            return HeldTensor(tensor)
+        held = hold_shared(tensor)
         self._note_weight(held)
         return held
 
@@ -141,8 +140,7 @@ class Tape:
 
     def _forget(self) -> None:
         self.layers, self.plain_multiplications, self.multiplications = [], 0, [0]
-        self._operands.clear()
-        self.weight, self.num_forwards = None, 1
+        self.weight = None
 
     def _note_weight(self, held: HeldTensor) -> None:
         has_trained_weight = self.weight is not None and self.weight.tensor.requires_grad
@@ -180,7 +178,7 @@ def _run(entry: TapeEntry) -> None:
         args, kwargs = thawed((entry.args, entry.kwargs), thaw)
         result = entry.func(*args, **kwargs)
         results = as_results(args[0] if result is None else result)  # ``__setitem__`` returns nothing
-        refuse_gradient_after_unseen_write(results, changed)
+        refuse_gradient_after_unseen_write(results, changed, is_linear=entry.func is F.linear)
         for cell, value in zip(entry.results, results, strict=True):
             if cell is not None:
                 cell.fill(value)

@@ -12,7 +12,7 @@ from wavelet._utils._torch.tensors import version_of, without_subclass_overrides
 from wavelet.tape.errors import LazyTensorError
 from wavelet.tape.forward import here
 from wavelet.tape.parts import KnownPart
-from wavelet.tape.strides import laid_out, without_gaps
+from wavelet.tape.strides import copy_with_strides
 from wavelet.tape.substitute import Substitute
 from wavelet.tape.tape import Cell, Tape
 
@@ -21,7 +21,7 @@ class Aliases:
     """The lazy tensors that may share their memory in the plain loop.
 
     Attributes:
-        may_be_written: False if torch may refuse a write, as to a part of a split, so that it must see the write itself.
+        may_be_written: False if torch may refuse a write, as to a part of a split, and so must see it.
     """
 
     __slots__ = "may_be_written", "members"
@@ -47,6 +47,7 @@ class LazyTensor(Substitute):
     part: KnownPart
     cell: Cell
     tape: Tape
+    _dtype: torch.dtype
     aliases: Aliases | None = None
     block: Any = None
     settled_version: int | None = None
@@ -56,7 +57,9 @@ class LazyTensor(Substitute):
     def of(cls, part: KnownPart, tape: Tape, cell: Cell | None = None) -> LazyTensor:
         """Make a tensor with a new cell, or with a given one."""
         like = part.like
-        lazy: LazyTensor = wrapper_of(cls, part.shape, like.dtype, like.device, requires_grad=like.requires_grad)
+        dtype = like.dtype
+        lazy: LazyTensor = wrapper_of(cls, part.shape, dtype, like.device, requires_grad=like.requires_grad)
+        lazy._dtype = dtype
         lazy.become(part, tape, cell or Cell())
         if here.block is not None:
             lazy.block = here.block
@@ -97,12 +100,11 @@ class LazyTensor(Substitute):
 
     def _settle(self, cause: Any) -> None:
         part = self.part
-        strides = without_gaps(part.shape, part.strides)
-        has_all_it_needs = part.is_known and not part.like.requires_grad and strides is not None
+        has_all_it_needs = part.is_known and not part.like.requires_grad
         has_same_mode = torch.is_inference_mode_enabled() == part.like.is_inference()
-        if has_all_it_needs and has_same_mode and self.is_alone:
+        if has_all_it_needs and part.strides is not None and has_same_mode and self.is_alone:
             # The old cell stays with the entries that have read it, which must not see a write to the new value.
-            value = laid_out(part.marked().values, strides).clone()
+            value = copy_with_strides(part.marked().values, part.strides)
             self.become(part.after_replay(), Tape(self.tape.forward), Cell(value))
         else:
             self.tape.current().replay(cause)
@@ -111,7 +113,7 @@ class LazyTensor(Substitute):
         """A gradient reaches this object itself only through code that has taken it unseen, and would be lost."""
         with without_subclass_overrides():
             if self.requires_grad and not self.is_inference():
-                Tensor.register_hook(self, _refuse_gradient)
+                self.register_hook(_refuse_gradient)  # type: ignore[no-untyped-call]
 
     # Models ask for these more often than they compute, so they do not go through ``__torch_function__``.
 
@@ -121,13 +123,17 @@ class LazyTensor(Substitute):
         return self.part.shape if value is None else value.shape
 
     @property
+    def dtype(self) -> torch.dtype:  # type: ignore[override]
+        return self._dtype if self.cell.value is None else self.cell.value.dtype
+
+    @property
     def ndim(self) -> int:  # type: ignore[override]
         return len(self.shape)
 
     def dim(self) -> int:
         return len(self.shape)
 
-    def size(self, dim: int | None = None) -> Any:  # type: ignore[override]
+    def size(self, dim: int | None = None) -> Any:
         return self.shape if dim is None else self.shape[dim]
 
     def __hash__(self) -> int:

@@ -46,7 +46,9 @@ def test_second_and_batched_derivatives(is_frozen):
         model.head.requires_grad_(not is_frozen)
         losses = shifted_loss(run(model), reduction="none")
         vectors = torch.rand(2, len(losses))
-        batched = torch.autograd.grad(losses, model.layers[1].norm.bias, vectors, is_grads_batched=True, retain_graph=True)
+        batched = torch.autograd.grad(
+            losses, model.layers[1].norm.bias, vectors, is_grads_batched=True, retain_graph=True
+        )
         (of_words,) = torch.autograd.grad(losses.sum(), model.words.weight, create_graph=True)
         return batched, gradients(model, of_words.square().sum())
 

@@ -59,7 +59,9 @@ class Patches(nn.Module):
 
     def forward(self, patches, dropout=0.0):
         heads = self.heads(patches).unflatten(-1, (3, 2, 8)).permute(2, 0, 3, 1, 4)
-        return self.head(F.scaled_dot_product_attention(*heads, is_causal=True, dropout_p=dropout).transpose(1, 2).flatten(2))
+        return self.head(
+            F.scaled_dot_product_attention(*heads, is_causal=True, dropout_p=dropout).transpose(1, 2).flatten(2)
+        )
 
 
 def test_a_model_without_tokens_gets_the_kernels(with_kernel):
@@ -94,6 +96,8 @@ def test_a_mask_that_is_written_between_two_calls_and_before_the_backward(with_k
 
     heads, mask = torch.randn(2, 2, 20, 8, requires_grad=True), (torch.arange(20) < 6) & (torch.arange(20) != 3)
     model = wavelet.optimize(Twice())
-    results = [torch.autograd.grad(twice(heads, copy.deepcopy(mask)[None]).sin().sum(), heads) for twice in (model, Twice())]
+    results = [
+        torch.autograd.grad(twice(heads, copy.deepcopy(mask)[None]).sin().sum(), heads) for twice in (model, Twice())
+    ]
     assert_close(*results)
     assert wavelet.savings(model).kernels["fast attention"] == 2

@@ -18,7 +18,7 @@ from wavelet._utils._torch.tensors import outside_all_modes
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 num_function_modes = torch._C._len_torch_function_stack
-dynamo_callback: Callable[[], Any] = eval_frame.get_eval_frame_callback  # type: ignore[attr-defined]
+dynamo_callback: Callable[[], Any] = eval_frame.get_eval_frame_callback
 """Returns something true inside a compiled function, also in the parts of it that run eagerly."""
 
 
@@ -80,6 +80,11 @@ def has_usual_dispatch() -> bool:
     if not num_function_modes():
         return True
     return all(type(mode) is DeviceContext for mode in torch.overrides._get_current_function_mode_stack())
+
+
+def is_in_function() -> bool:
+    """Whether this is the forward of a custom autograd function, outside of inference mode."""
+    return not torch._C._is_fwd_grad_enabled() and not torch.is_inference_mode_enabled()
 
 
 @contextmanager

@@ -91,7 +91,7 @@ class Interceptors(NamedTuple):
         lend_attribute(stack, checkpoint, name, newer_generator if is_newer else generator)
 
     def _intercept_ddp(self, stack: ExitStack) -> None:
-        original = distributed.DistributedDataParallel._post_forward
+        original: Any = distributed.DistributedDataParallel._post_forward
 
         def post_forward(wrapper: Any, output: Any) -> Any:
             if wrapper.find_unused_parameters or wrapper.static_graph:

@@ -16,6 +16,11 @@ def address_of(tensor: Tensor) -> int:
     return int(torch._C._data_address(tensor) + tensor.storage_offset() * tensor.element_size())  # type: ignore[attr-defined]
 
 
+def storage_id_of(tensor: Tensor) -> int:
+    """Return what identifies a tensor's storage. A copy on write keeps that, and assigning to ``.data`` does not."""
+    return int(torch._C._storage_address(tensor))  # type: ignore[attr-defined]
+
+
 def num_other_users(tensor: Tensor) -> int:
     """Return how many other tensors share a tensor's storage. The base of a view does not count."""
     storage = tensor.untyped_storage()

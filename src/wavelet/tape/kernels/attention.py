@@ -8,7 +8,7 @@ options, so that its mask does.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -27,7 +27,7 @@ from wavelet.devices.attention.problem import Dropout, Ranges
 from wavelet.devices.dropout import Mask
 from wavelet.tape import audit
 from wavelet.tape.forward import ForwardPass, handles
-from wavelet.tape.held import HeldTensor
+from wavelet.tape.held import HeldTensor, hold_shared
 from wavelet.tape.parts import with_dims
 from wavelet.tape.tokens import RealTokens
 
@@ -66,7 +66,7 @@ class AttentionPlan:
         if given is None:
             self._ranges = _ranges_without_mask(arguments.query.size(2), arguments.key.size(2), arguments.is_causal)
         else:
-            held = forward.masks.hold(given)
+            held = forward.masks[id(given)] = hold_shared(given)
             assert held.copy is not None
             # Torch saves a copy of most masks too, so the program may write to them before the backward.
             self.mask = with_dims(after_autocast(given if given.requires_grad else held.copy), 4)
@@ -113,13 +113,19 @@ class AttentionPlan:
 
     def run(self, heads: Sequence[Tensor], settings: Settings) -> Tensor:
         """Apply the kernel to a query, a key and a value."""
+        query, key, value = heads
         self._forward.savings.kernels["fast attention"] += 1
-        return _attend(settings, *heads, self.mask)
+        return _attend(settings, query, key, value, self.mask)
 
     def for_replay(self, settings: Settings) -> Callable[..., Tensor]:
         """Return what repeats a call for all queries, with the same dropout. An audit gets the one in plain torch."""
         implementation = PortableAttention() if self._forward.is_audited else settings.implementation
-        return partial(_attend, settings._replace(implementation=implementation, ranges=self.ranges))
+        for_all = settings._replace(implementation=implementation, ranges=self.ranges)
+
+        def attend(query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None) -> Tensor:
+            return _attend(for_all, query, key, value, mask).contiguous()  # as torch's result with dropout is
+
+        return attend
 
 
 def _is_native() -> bool:

@@ -77,10 +77,10 @@ def by_kernel(forward: ForwardPass, call: LinearCall) -> Tensor | None:
     if _suits_float32_kernel(call) and (kernel := selection.faster_kernel()) is not None:
         forward.savings.kernels["fast products"] += 1
         return call.computed_by(FastProduct, torch.float32, kernel)
-    if processor.current().lacks_bf16_units and call.weight.numel() >= calls.MIN_WEIGHTS:
-        if (dtype := calls.dtype_in_16_bits(call)) is not None:
-            forward.savings.kernels["widened products"] += 1
-            return call._replace(weight=calls.as_torch_saves_it(call, dtype)).computed_by(WidenedProduct, dtype)
+    may_widen = processor.current().lacks_bf16_units and call.weight.numel() >= calls.MIN_WEIGHTS
+    if may_widen and (dtype := calls.dtype_in_16_bits(call)) is not None:
+        forward.savings.kernels["widened products"] += 1
+        return call._replace(weight=calls.as_torch_saves_it(call, dtype)).computed_by(WidenedProduct, dtype)
     return None
 
 
@@ -91,7 +91,7 @@ def _suits_float32_kernel(call: LinearCall) -> bool:
         return False
     if weight.requires_grad and num_tokens * weight.numel() < calls.MIN_TRAINED_WORK:
         return False
-    if not all([tensor is None or (is_plain_memory(tensor) and tensor.dtype == torch.float32) for tensor in call[:3]]):
+    if not all(tensor is None or (is_plain_memory(tensor) and tensor.dtype == torch.float32) for tensor in call[:3]):
         return False
     # The node holds its weight until the backward, which a checkpointed block must not do with a computed one.
     is_held_anyway = type(weight) is nn.Parameter or saved_tensor_hooks() is None

@@ -55,8 +55,8 @@ def attend_rows(call: OperatorCall, *args: Any, **options: Any) -> Packed | None
 def attend_values(call: OperatorCall, *args: Any, **options: Any) -> Marked | None:
     """Attend on dense values. A result is unknown if its query is, or a key or a value that the query reads."""
     given = Arguments(*args, **options)
-    dense = DenseOperands(call)
-    if dense.unknown(given.attn_mask) is not None or any(tensor.dim() != 4 for tensor in given[:3]):
+    dense = DenseOperands(call, keeps_layout=True)
+    if dense.unknown(given.attn_mask) is not None or {tensor.dim() for tensor in given[:3]} not in ({3}, {4}):
         return None
     values = Arguments(*dense.args, **dense.kwargs)
     unknown = None
@@ -111,17 +111,17 @@ def _packed(heads: Tensor) -> Packed | None:
 
 def _unknown_keys(marks: Tensor | None) -> Tensor | None:
     """Return which keys are unknown in any head, in the shape of one query's scores."""
-    return None if marks is None else marks.any((1, 3), keepdim=True).mT
+    return None if marks is None else marks.any((1, 3) if marks.dim() == 4 else 2, keepdim=True).mT
 
 
 def _visible(given: Arguments) -> Tensor:
     """Return which keys each query gives any weight. A finite mask hides a key only if the row has a higher entry."""
     mask = given.attn_mask
     if mask is None:
-        every = torch.ones(given.query.size(2), given.key.size(2), dtype=torch.bool, device=given.query.device)
+        every = torch.ones(given.query.size(-2), given.key.size(-2), dtype=torch.bool, device=given.query.device)
         return every.tril() if given.is_causal else every
     if mask.dtype == torch.bool:
         return mask
-    scores = with_dims(after_autocast(mask).detach(), 2).float()
+    scores = with_dims(after_autocast(mask).detach(), 2)
     is_hidden = scores <= HIDDEN
     return ~is_hidden | (is_hidden.all(-1, keepdim=True) & (scores != -math.inf))

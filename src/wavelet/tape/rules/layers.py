@@ -9,7 +9,9 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
+from wavelet._utils._torch.ambient import is_in_function
 from wavelet._utils._torch.interception import saved_tensor_hooks
+from wavelet.tape import aging
 from wavelet.tape.call import OperatorCall
 from wavelet.tape.forward import ForwardPass, handles, here
 from wavelet.tape.kernels.products import multiply, multiply_rows
@@ -19,6 +21,7 @@ from wavelet.tape.rows import LazyRows
 from wavelet.tape.rulebook import RULES, Rule, rule
 from wavelet.tape.rules.operands import by_token
 from wavelet.tape.strides import CONTIGUOUS
+from wavelet.tape.tape import Tape
 from wavelet.tape.tensor import LazyTensor
 from wavelet.tape.tokens import RealTokens, token_dims
 
@@ -101,7 +104,7 @@ def matmul(call: OperatorCall, input: Tensor, weight: Tensor) -> Packed | None:
 def _layer(
     call: OperatorCall, input: Tensor, weight: Tensor, bias: Tensor | None, *, transposes: bool
 ) -> Packed | None:
-    has_only_lazy_input = all([lazy is input for lazy in call.lazies]) and weight is not input
+    has_only_lazy_input = all(lazy is input for lazy in call.lazies) and weight is not input
     if not has_only_lazy_input or weight.dim() != 2 or (bias is not None and bias.dim() != 1):
         return None
     if (part := input_of_layer(call, input, layer := layer_of(weight))) is None:
@@ -138,7 +141,7 @@ def _entrance(input: Tensor, *, may_wait: bool) -> _Entrance | None:
         return None
     tokens = here.calls.real_tokens(tuple(shape[:num_leading]))
     if tokens is None and may_wait and len(shape) == 3:
-        tokens = RealTokens.all_of(shape[:2].numel(), input.device)
+        tokens = RealTokens.all_of(shape[0] * shape[1], input.device)
     return None if tokens is None or tokens.positions.device != input.device else _Entrance(tokens, dims)
 
 
@@ -146,14 +149,19 @@ def begin_packing(
     forward: ForwardPass, func: Any, args: tuple[Any, ...], kwargs: dict[str, Any], rules: list[Rule], weight: Any
 ) -> Any:
     """Return a lazy result of a layer that has only ordinary operands, or None."""
-    if not forward.may_pack or here.is_in_function or here.tape is None or not isinstance(weight, Tensor):
+    if not here.may_pack or is_in_function() or not isinstance(weight, Tensor):
         return None
     skip = forward.switches.skip
     if not (weight.is_cpu if skip is None else skip) or layer_of(weight) in forward.paused:
         return None
-    call = OperatorCall(func, args, kwargs, here.tape)
+    call = OperatorCall(func, args, kwargs, here.tape or Tape(forward))
     answer = call.answer(rules if call.is_usual or func not in RULES else ())
-    return None if answer is None else call.result(answer)
+    if answer is None:
+        return None
+    if here.block is not None:
+        here.tape = call.tape
+    aging.watch(call.tape)
+    return call.result(answer)
 
 
 @handles(F.linear, torch.addmm)

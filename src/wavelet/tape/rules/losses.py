@@ -36,6 +36,8 @@ def cross_entropy(call: OperatorCall, input: LazyTensor, target: Tensor, **optio
         return None
     func, num_classes, targets = call.func, input.shape[1], target.flatten()
     is_labelled = targets != options["ignore_index"]
+    if bool((is_labelled & ((targets < 0) | (targets >= num_classes))).any()):  # torch raises, also at the padding
+        return None
     wanted = part.tokens.row_of[is_labelled]
     if bool((wanted < 0).any()):
         return _for_each_token(call, part, targets) if options["reduction"] == "none" else None
@@ -56,14 +58,15 @@ def _for_each_token(call: OperatorCall, part: Packed, targets: Tensor) -> Packed
     units = [1] * (len(shape) - len(dims))
 
     def losses(_: Any, scores: Tensor, labels: Tensor, weight: Tensor | None) -> Tensor:
-        return func(scores.reshape(len(labels), num_classes), labels, weight, **options).view(len(labels), *units)
+        by_token: Tensor = func(scores.reshape(len(labels), num_classes), labels, weight, **options)
+        return by_token.view(len(labels), *units)
 
     rows = call.rows(losses, part.rows, LazyRows(targets[part.tokens.positions]), call.kwargs["weight"])
     return Packed(rows, part.tokens, dims, shape, CONTIGUOUS)
 
 
 def _fused(call: OperatorCall, logits: LazyRows, wanted: Tensor, labels: Tensor) -> Tensor | None:
-    """Return the loss straight from the input of the output layer, if the logits still wait and are its plain result."""
+    """Return the loss straight from the output layer's input, if the logits still wait and are its plain result."""
     options, num_classes = call.kwargs, logits.like.shape[1:].numel()
     is_worthwhile = call.forward.switches.chunk_loss and num_classes >= MIN_CLASSES and len(labels)
     needs_only_labels = options["weight"] is None and not options["label_smoothing"]
@@ -76,9 +79,8 @@ def _fused(call: OperatorCall, logits: LazyRows, wanted: Tensor, labels: Tensor)
             return None
         if step.role is not StepRole.KEEPS_VALUES or max(rows.like.shape[1:]) != num_classes:
             break
-        rows = step.operands[0]
-        if type(rows) is SelectedRows:
-            rows, wanted = rows.source, rows.numbers[wanted]
+        source = step.operands[0]
+        rows, wanted = (source.source, source.numbers[wanted]) if type(source) is SelectedRows else (source, wanted)
     else:
         return None
     layer, dtype = step.role, rows.like.dtype
