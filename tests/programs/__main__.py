@@ -1,7 +1,8 @@
 """Run many programs: ``python -m tests.programs FIRST_SEED END_SEED [FRONT_END ...]``.
 
 Each program runs through all front ends that are named. Without any, the programs take the four in turn. The name
-``evaluation`` runs them through `wavelet.Evaluator`, and ``launcher`` through an unedited Trainer or Lightning.
+``evaluation`` runs them through `wavelet.Evaluator`, and ``launcher`` through an unedited Trainer or Lightning. The
+name ``optimize`` runs them in a plain loop with `wavelet.optimize`, and counts those that skip.
 """
 
 import gc
@@ -27,7 +28,7 @@ for name in ("lightning", "transformers"):  # before their loggers are silenced,
     importlib.import_module(f"wavelet.integrations.{name}")
 for name in ("wavelet", "lightning", "lightning.pytorch", "lightning.pytorch.utilities.rank_zero", "transformers"):
     logging.getLogger(name).setLevel("ERROR")
-torch.set_num_threads(2)
+torch.set_num_threads(int(os.environ.get("OMP_NUM_THREADS", "2")))
 gc.freeze()  # or each collection after a failed attempt walks through all that was imported
 first, end, *named = sys.argv[1:]
 outcomes = defaultdict(Counter)

@@ -15,6 +15,8 @@ from .models import Network
 STEPS = 7
 TOLERANCES = {torch.float64: 1e-7, torch.float32: 2e-3}
 """Of each update. The two trainings drift apart by their rounding."""
+TOLERANCE_IN_16_BITS = 0.12
+"""Three times what an audit accepts, since a model this small does not average its rounding errors."""
 OPTIONS = [
     *[{}] * 6,
     {"audit": 1},

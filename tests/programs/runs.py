@@ -10,10 +10,8 @@ import wavelet
 
 from .evaluations import compare_evaluations
 from .front_ends import FRONT_ENDS
-from .program import STEPS, TOLERANCES, Program, Training, compare, outcome_of
-
-TOLERANCE_IN_16_BITS = 0.12
-"""Three times what an audit accepts, since a model this small does not average its rounding errors."""
+from .optimized import compare_optimized
+from .program import STEPS, TOLERANCE_IN_16_BITS, TOLERANCES, Program, Training, compare, outcome_of
 
 
 class Update(NamedTuple):
@@ -63,6 +61,8 @@ def compare_through(front_end, seed):
     """Assert that all gradients, logged values and states are the tool's own, and return what `compare` does."""
     if front_end == "evaluation":
         return compare_evaluations(seed)
+    if front_end == "optimize":
+        return compare_optimized(seed)
     program = Program.of(seed)
     if front_end == "own_loop" and not program.has_16_bits:  # which also covers ``step`` and ``backward_many``
         return compare(seed)

@@ -46,3 +46,15 @@ def test_a_contrastive_term_without_a_gradient_is_not_split_to_fit_a_tight_budge
 def test_so_it_is_with_the_fast_convolutions(front_end, large_models, monkeypatch):
     monkeypatch.setattr(runs, "outcome_of", lambda schedules: schedules[-1].rewritten)
     assert "fast convolutions" in compare_through(front_end, 190)
+
+
+def test_a_plain_loop_has_the_same_steps_with_optimize_and_many_programs_skip(large_models, every_nth):
+    outcomes = [compare_through("optimize", seed) for seed in every_nth(4, range(160))]
+    with_text = [outcome for outcome in outcomes if outcome != "no text"]
+    assert outcomes.count("skipped") >= len(with_text) / 5
+    assert any("replayed" in outcome for outcome in with_text)
+
+
+@pytest.mark.parametrize("seed", [7, 23], ids=["float32", "float64"])
+def test_so_it_has_if_a_waiting_output_layer_ran_with_swapped_weights(seed, large_models):
+    assert compare_through("optimize", seed) != "no text"
