@@ -21,6 +21,7 @@ from wavelet.tape import aging
 from wavelet.tape.call import OperatorCall
 from wavelet.tape.dispatch import run_lazily
 from wavelet.tape.forward import ForwardPass, ModelState, here
+from wavelet.tape.images.gate import are_large_images
 from wavelet.tape.learning import layer_of
 from wavelet.tape.mode import inside, without_mode
 from wavelet.tape.padding import CallFrame, named_tensors
@@ -69,7 +70,7 @@ def _call_outermost(original: _Call, module: Any, model: ModelState, args: Any, 
     if not tensors:  # the batch is an object of the user's, so the submodules decide
         return original(module, *args, **kwargs)
     # Only shapes decide, since the dropout masks depend on this.
-    is_large = 2 * max(map(_num_tokens, tensors)) * model.mean_weight_size >= _MIN_LAYER_WORK * cost.MIN_WORK
+    is_large = any(_is_large(module, model, tensor) for tensor in tensors)
     if not is_large or not has_usual_dispatch():
         model.savings.small_forwards += not is_large
         here.is_idle = True
@@ -108,6 +109,12 @@ def _with_fewer_collections() -> Iterator[None]:
     finally:
         if is_raised:
             gc.set_threshold(threshold, *others)
+
+
+def _is_large(module: Any, model: ModelState, tensor: Tensor) -> bool:
+    are_large = are_large_images(module, tensor)
+    num_tokens = _num_tokens(tensor) if are_large is None else len(tensor)  # an image is one token for a linear layer
+    return are_large or 2 * num_tokens * model.mean_weight_size >= _MIN_LAYER_WORK * cost.MIN_WORK
 
 
 def _num_tokens(tensor: Tensor) -> float:

@@ -27,6 +27,7 @@ from . import (
     split_products,
     splitting_batches,
     splitting_check,
+    tape_images,
     user_state,
 )
 from .exemptions import EXEMPTIONS
@@ -61,4 +62,5 @@ MUTANTS = [
     *evaluation.MUTANTS,
     *exact_waves.MUTANTS,
     *processors.MUTANTS,
+    *tape_images.MUTANTS,
 ]

@@ -38,6 +38,7 @@ WIDTH = 16
 @pytest.fixture
 def calls(monkeypatch):
     monkeypatch.setattr(products, "MIN_FEATURES", 8)
+    monkeypatch.setattr("wavelet.devices.convolutional.calls.MIN_FEATURES", 8)
     monkeypatch.setattr(products, "MIN_TOKENS", 2)
     monkeypatch.setattr(products, "MIN_TRAINED_WORK", 0)
     monkeypatch.setattr(function, "MIN_SUMMED_TOKENS", 0)

@@ -41,6 +41,12 @@ def test_no_program_differs_without_a_warning_and_most_keep_the_kernels(worker):
     assert len(slow) <= len(outcomes) / 5, slow  # one in ten is allowed among many, and a sample this small varies
 
 
+def test_no_program_differs_under_optimize_and_all_keep_the_kernels(worker):
+    outcomes = {seed: worker.compare_through("optimize", seed) for seed in (*range(20), 6016)}
+    assert not {seed: outcome.details for seed, outcome in outcomes.items() if outcome.failure}
+    assert not {seed: outcome.reason for seed, outcome in outcomes.items() if not outcome.keeps_kernels}
+
+
 def test_no_evaluation_differs_and_most_keep_the_kernels(worker):
     outcomes = {seed: worker.compare_through("evaluation", seed) for seed in range(16)}
     assert not {seed: outcome.details for seed, outcome in outcomes.items() if outcome.failure}

@@ -15,6 +15,8 @@ from wavelet._utils._torch.tensors import is_plain_memory
 from wavelet.devices.convolutional.sliding_windows import SquareWindow
 from wavelet.devices.products.calls import MIN_FEATURES
 
+MIN_CHANNELS = 32
+"""A model needs convolutions with so many output channels. Narrower ones would only be rounded worse."""
 MIN_CONVERTED_CHANNELS = 16
 """The fewest output channels of a converted layer. Its small input costs less to copy than a later layer's would."""
 WORK_PER_ELEMENT = 100
@@ -23,7 +25,7 @@ WORK_PER_NORMALIZED_ELEMENT = 10
 """The same for a normalization, before dividing by the threads. It has more Python code, and saves mostly memory."""
 _MIN_PRODUCTS_BESIDE_SILU = 256
 """The fewest products per input element at which a convolution recomputes a SiLU. With fewer, that adds over 4%."""
-_MIN_WORK = 100
+MIN_CONVERTED_WORK = 100
 """The least work of a convolution that is converted. It must pay for the conversion."""
 _MIN_WORK_PER_THREAD = 24
 """A convolution must also pay for its serial Python time. This is an estimate, in which a layer's kernels save
@@ -33,7 +35,7 @@ a convolution with its normalization was measured to take, since the normalizati
 
 def least_converted_work() -> float:
     """Return the least work at which a convolution is converted, given the current number of intra-op threads."""
-    return max(_MIN_WORK, _MIN_WORK_PER_THREAD * torch.get_num_threads())
+    return max(MIN_CONVERTED_WORK, _MIN_WORK_PER_THREAD * torch.get_num_threads())
 
 
 def may_recompute_silu(images: Tensor, weight: Tensor, stride: int) -> bool:

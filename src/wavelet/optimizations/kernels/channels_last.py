@@ -58,8 +58,7 @@ _UNSEEN = "the forward passes an activation to code that Wavelet cannot see ({})
 _CONVERTING = frozenset({torch.conv2d, F.batch_norm, F.group_norm})
 _SETTINGS = frozenset({int, float, bool, str, type(None)})
 """The types of most arguments. ``isinstance`` is slow to find that a value is not a tensor."""
-MIN_CHANNELS = 32
-"""A model needs two convolutions with so many output channels. Narrower ones would only be rounded worse."""
+MIN_CHANNELS = calls.MIN_CHANNELS
 _TOO_SMALL = Refusal(Code.TOO_LITTLE_TO_SKIP, "no convolution has had enough channels and work for so many threads")
 _OWN_LAYOUT = Refusal(Code.NOT_FASTER, "the images or the weights are channels-last already, or are permuted")
 _UNSAFE_CALL = Refusal(Code.TOO_LITTLE_TO_SKIP, "torch's own kernel for its convolutions is not safe in that layout")

@@ -25,12 +25,12 @@ from wavelet.batch import cost
 from wavelet.decisions.faults import is_own_fault
 from wavelet.decisions.refusal import Code, Feature, Refusal
 from wavelet.devices import tensors_in
+from wavelet.devices.convolutional.subclasses import InsideSubclass, may_gain_inside_subclass
 from wavelet.devices.dropout import Mask
 from wavelet.devices.quantized import is_quantized_operator
 from wavelet.optimizations.kernels.attention import FastAttention
 from wavelet.optimizations.kernels.dropout import attention
 from wavelet.optimizations.kernels.interface import Handler
-from wavelet.optimizations.kernels.layout.subclasses import InsideSubclass, may_gain_inside_subclass
 from wavelet.optimizations.kernels.reasons import OUT_OF_REACH, SAVED_TENSOR_HOOKS, TENSOR_SUBCLASS, decline_call
 from wavelet.optimizations.ledger import DROPOUT, PACKED_ATTENTION, PREFIXES, TOKENS, Ledger
 from wavelet.optimizations.skipping.arranged import LAZY_TYPES, Arranged

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import torch
@@ -13,11 +14,12 @@ from wavelet.devices.convolutional.algorithms import DirectSum, Pointwise, algor
 from wavelet.devices.convolutional.native import ImageKernels
 from wavelet.devices.convolutional.safe import is_safe_call
 from wavelet.devices.convolutional.strides import has_usual_order, is_channels_last, with_usual_strides
+from wavelet.devices.convolutional.subclasses import InsideSubclass, may_gain_inside_subclass
 from wavelet.devices.products import selection, split
 from wavelet.tape import audit
-from wavelet.tape.forward import ForwardPass
+from wavelet.tape.forward import ForwardPass, handles
 from wavelet.tape.images.convolution_node import ConvolutionPlan, ConvolutionSettings, KernelConvolution
-from wavelet.tape.images.operands import ImageOperand, converts_for_convolution, handles_images
+from wavelet.tape.images.operands import ImageOperand, converts_for_convolution, handles_images, note_conversion
 from wavelet.tape.images.origins import Origin, origin_of
 from wavelet.tape.images.tensor import ImageTensor, hide
 
@@ -33,14 +35,16 @@ def _convolution(forward: ForwardPass, func: Any, args: tuple[Any, ...], kwargs:
     operand = ImageOperand.of(forward, args[0]) if len(args) > 1 else None
     if operand is None or not _suits_layout(weight := args[1], operand):
         return None
-    images = operand.values
+    images, is_transposed = operand.values, func is torch.conv_transpose2d
+    if operand.needs_copy and not converts_for_convolution(images, weight, is_transposed=is_transposed):
+        return None
     options = {**_DEFAULTS[func], **dict(zip(_DEFAULTS[func], args[2:], strict=False)), **kwargs}
     bias = options.pop("bias")
-    settings = _settings_of(weight, is_transposed=func is torch.conv_transpose2d, **options)
+    settings = _settings_of(weight, is_transposed=is_transposed, **options)
     if settings is None or not _fit(images, weight, bias, settings) or not is_safe_call(func, args, kwargs):
         return None
-    if operand.needs_copy and not converts_for_convolution(forward, images, weight, settings.num_filters(weight)):
-        return None
+    if operand.needs_copy:
+        note_conversion(forward)
 
     kernels = operand.kernels(forward, calls.WORK_PER_ELEMENT)
     algorithm = None if kernels is None else _algorithm(forward, kernels, images, weight, settings)
@@ -62,6 +66,22 @@ def _convolution(forward: ForwardPass, func: Any, args: tuple[Any, ...], kwargs:
     if forward.is_audited:
         _audit(func, result, plan, images, weight, bias, origin)
     return hide(result, is_converted=operand.is_converted)
+
+
+@handles(torch.conv2d)
+def _convolution_of_subclass(forward: ForwardPass, func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """Let a tensor subclass of the user's get the call, and take the convolution that it passes on to torch."""
+    if not forward.switches.fast_convolutions or not may_gain_inside_subclass(args):
+        return None
+    with InsideSubclass(partial(_exposed_convolution, forward)):
+        return func(*args, **kwargs)
+
+
+def _exposed_convolution(forward: ForwardPass, func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    result = _convolution(forward, func, args, kwargs)
+    if result is None:
+        return func(*args, **kwargs)
+    return result.plain(func) if type(result) is ImageTensor else result
 
 
 def _suits_layout(weight: Any, operand: ImageOperand) -> bool:

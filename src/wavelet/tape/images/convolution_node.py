@@ -17,7 +17,7 @@ from wavelet.devices.convolutional.library import channels_last
 from wavelet.devices.convolutional.native import ImageKernels
 from wavelet.devices.convolutional.normalization import Normalization, Unnormalized
 from wavelet.devices.convolutional.strides import with_channels_last_strides, with_usual_strides
-from wavelet.tape.images.gradients import Gradients, for_torch, is_ordinary_backward
+from wavelet.tape.images.gradients import Gradients, for_node, for_torch, is_ordinary_backward
 from wavelet.tape.images.hidden import is_dropped
 from wavelet.tape.images.origins import Origin
 
@@ -70,7 +70,7 @@ class KernelConvolution(SelfContainedFunction):
     def forward(
         ctx: Any, images: Tensor, weight: Tensor, bias: Tensor | None, plan: ConvolutionPlan, origin: Origin | None
     ) -> Tensor:
-        ctx.plan, ctx.shapes, ctx.num_edges_in_torch = plan, (images.shape, weight.shape), 3
+        ctx.plan, ctx.shapes, ctx.arity_in_torch = plan, (images.shape, weight.shape), (3, 1)
         ctx.set_materialize_grads(False)
         if origin is None:
             ctx.save_for_backward(images, weight)
@@ -104,8 +104,7 @@ class KernelConvolution(SelfContainedFunction):
             grad_images, grad_weight = _in_channels_last(plan, gradient, images, weight, needs, origin)
         else:
             grad_images, grad_weight = _in_torch(plan, gradient, images, weight, needs, origin)
-        if grad_images is not None and plan.needs_copy and is_plain_memory(grad_images):
-            grad_images = with_usual_strides(grad_images)
+        grad_images = for_node(grad_images, is_converted=plan.is_converted, needs_copy=plan.needs_copy)
         if grad_weight is not None and is_plain_memory(grad_weight):
             grad_weight = (with_usual_strides if plan.is_converted else channels_last)(grad_weight)
         return grad_images, grad_weight, gradient.sum((0, 2, 3)) if needs_bias else None, None, None

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from wavelet._utils._torch.ambient import dynamo_callback, has_usual_dispatch, never_compiled
+from wavelet._utils._torch.dropped_arguments import with_dropped_arguments
 from wavelet._utils._torch.tensors import version_of
 from wavelet.tape.errors import LazyTensorError
 from wavelet.tape.forward import here, run_on_ordinary
@@ -40,7 +41,7 @@ _GET_NODE = Tensor.grad_fn.__get__  # type: ignore[union-attr]
 
 @never_compiled(callees_too=False)
 def _torch_function(_: type, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-    return _dispatch(func, args, kwargs or {}, is_compiled=bool(dynamo_callback()))
+    return _dispatch(func, args, with_dropped_arguments(func, kwargs), is_compiled=bool(dynamo_callback()))
 
 
 # The handlers make image tensors, so the class cannot import them.

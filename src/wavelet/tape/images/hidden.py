@@ -7,8 +7,8 @@ writes, and the nodes that have saved it read the new memory. They see a write t
 from __future__ import annotations
 
 import threading
-from collections.abc import Sequence
-from contextlib import nullcontext
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -88,8 +88,7 @@ class HiddenImages:
     def expose(self) -> Tensor:
         """Return the values as the plain loop has them."""
         if self.exposed_version is None:
-            unobserved = nullcontext() if has_usual_dispatch() else without_dispatch_modes()
-            with _EXPOSING, without_modes(), outside_transforms(), unobserved:
+            with _EXPOSING, _unobserved():
                 if self.exposed_version is None:
                     self._expose()
         return self.values
@@ -132,13 +131,20 @@ class HiddenImages:
     @never_compiled(callees_too=True)
     def __del__(self) -> None:
         if self.is_recomputed and not self.is_saved and not self.exposure.has_happened:
-            with without_modes(), outside_transforms(), torch.inference_mode(False):
+            with _unobserved(), torch.inference_mode(False):
                 self.drop_memory()
         elif self._recomputed_memory is not None:
             # A recomputation saves aliases, which have kept the old memory, and must see a write through ``.data``.
-            with without_modes(), torch.no_grad():
+            with _unobserved(), torch.no_grad():
                 if self.values.shape == self._recomputed_memory.shape:
                     self._recomputed_memory.copy_(self.values)
+
+
+@contextmanager
+def _unobserved() -> Iterator[None]:
+    """Surround operators that the plain loop does not have, and that may run inside any mode or transform."""
+    with without_modes(), outside_transforms(), nullcontext() if has_usual_dispatch() else without_dispatch_modes():
+        yield
 
 
 def is_dropped(saved: Tensor) -> bool:

@@ -72,12 +72,10 @@ def _normalize(
     momentum: float = 0.0,
 ) -> Tensor | None:
     operand = ImageOperand.of(forward, images)
-    if operand is None or not _are_valid(settings, operand.values, weight, bias, *running):
-        return None
-    if operand.needs_copy and not converts_for_normalization(forward, operand.values):
+    if operand is None or (operand.needs_copy and not converts_for_normalization(forward, operand.values)):
         return None
     kernels = operand.kernels(forward, calls.WORK_PER_NORMALIZED_ELEMENT / torch.get_num_threads())
-    if kernels is None:
+    if kernels is None or not _are_valid(settings, operand.values, weight, bias, *running):
         return None
 
     values, state = operand.read(is_saved=True), operand.state

@@ -15,14 +15,11 @@ import torch
 from torch import Tensor
 
 from wavelet._utils._torch.autograd import SelfContainedFunction
-from wavelet._utils._torch.tensors import is_plain_memory
 from wavelet.devices.convolutional.calls import are_vectors, is_float32
 from wavelet.devices.convolutional.fusion import RELU, normalize_in_torch
-from wavelet.devices.convolutional.library import channels_last
 from wavelet.devices.convolutional.native import ImageKernels
 from wavelet.devices.convolutional.normalization import Normalization, NormSettings
-from wavelet.devices.convolutional.strides import with_usual_strides
-from wavelet.tape.images.gradients import Gradients, for_torch, is_ordinary_backward
+from wavelet.tape.images.gradients import Gradients, for_node, for_torch, is_ordinary_backward, may_be_hooked
 from wavelet.tape.images.hidden import is_dropped
 from wavelet.tape.images.operands import ImageOperand
 from wavelet.tape.images.origins import Origin
@@ -42,7 +39,8 @@ class KernelNormalization(SelfContainedFunction):
         running: tuple[Tensor, ...],
         operand: ImageOperand,
     ) -> Tensor:
-        ctx.kernels, ctx.settings, ctx.num_edges_in_torch = kernels, norm.settings, 3
+        ctx.kernels, ctx.settings = kernels, norm.settings
+        ctx.arity_in_torch = 3, 1 if norm.settings.groups is None else 3  # GroupNorm also returns its statistics
         ctx.is_converted, ctx.needs_copy = operand.is_converted, operand.needs_copy
         ctx.set_materialize_grads(False)
         ctx.save_for_backward(images, weight, norm.statistics, *running)
@@ -61,10 +59,7 @@ class KernelNormalization(SelfContainedFunction):
             )
         else:
             grad_images, grad_weight, grad_bias = _in_torch(ctx.settings, gradient, images, weight, running, needs)
-            if grad_images is not None and not ctx.is_converted and is_plain_memory(grad_images):
-                grad_images = channels_last(grad_images)
-        if grad_images is not None and ctx.needs_copy and is_plain_memory(grad_images):
-            grad_images = with_usual_strides(grad_images)
+        grad_images = for_node(grad_images, is_converted=ctx.is_converted, needs_copy=ctx.needs_copy)
         return grad_images, grad_weight, grad_bias, None, None, None, None
 
 
@@ -133,7 +128,8 @@ class FusedActivation(SelfContainedFunction):
         activated: Activated,
     ) -> Tensor:
         norm, _, ctx.activation = origin.steps
-        ctx.kernels, ctx.settings, ctx.exposures, ctx.num_edges_in_torch = kernels, norm.settings, origin.exposures, 1
+        ctx.kernels, ctx.settings, ctx.exposures = kernels, norm.settings, origin.exposures
+        ctx.arity_in_torch = 1, 1
         ctx.set_materialize_grads(False)
         as_in_torch = values if activated.result_slot is None else activated.result_slot
         ctx.save_for_backward(as_in_torch, activated.passed, origin.source, weight, norm.statistics, *origin.running)
@@ -147,7 +143,8 @@ class FusedActivation(SelfContainedFunction):
         norm = Normalization(ctx.settings, source, weight, None, statistics)
         is_result_exposed = ctx.activation == RELU and as_in_torch.numel() > 0
         is_any_exposed = is_result_exposed or any(exposure.has_happened for exposure in ctx.exposures)
-        if is_any_exposed or not is_ordinary_backward(gradient) or not _is_unchanged(norm, gradient, running):
+        is_observed = is_any_exposed or may_be_hooked(ctx)
+        if is_observed or not is_ordinary_backward(gradient) or not _is_unchanged(norm, gradient, running):
             grad_values = _activation_gradient(ctx, gradient, as_in_torch, passed, norm._replace(weight=None))
             return grad_values, None, None, None, None, None, None, None
         needs = ctx.needs_input_grad[1:5]

@@ -1,4 +1,8 @@
-"""Decides, before a kernel runs, whether it may take some images, and in which layout the plain loop has them."""
+"""Decides, before a kernel runs, whether it may take some images, and in which layout the plain loop has them.
+
+In a checkpointed block, each kernel converts ordinary images of any size. A hook may expose a tensor in the block's
+forward alone, and its recomputation must make the same nodes all the same.
+"""
 
 from __future__ import annotations
 
@@ -6,15 +10,15 @@ from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar
 from weakref import WeakSet
 
-import torch
 from torch import Tensor
 
-from wavelet._utils._torch.interception import has_users_saved_tensor_hooks, is_in_checkpoint, is_out_of_reach
+from wavelet._utils._torch.ambient import is_in_function
+from wavelet._utils._torch.interception import has_users_saved_tensor_hooks, is_in_checkpoint
 from wavelet.batch import cost
 from wavelet.devices.convolutional import calls
 from wavelet.devices.convolutional.native import ImageKernels, image_kernels
 from wavelet.devices.convolutional.strides import has_usual_order, is_channels_last
-from wavelet.tape.forward import ForwardPass, handles, here
+from wavelet.tape.forward import ForwardPass, handles
 from wavelet.tape.images.hidden import HiddenImages
 from wavelet.tape.images.tensor import ImageTensor, has_two_layouts, hidden_state
 
@@ -41,8 +45,7 @@ def may_hide() -> bool:
 
     A custom function must return ordinary tensors, and a saved-tensor hook of the user's would see the layout.
     """
-    is_in_function = here.is_in_function or (is_out_of_reach() and not torch.is_inference_mode_enabled())
-    return not (is_in_function or has_users_saved_tensor_hooks() or calls.rounds_convolutions())
+    return not (is_in_function() or has_users_saved_tensor_hooks() or calls.rounds_convolutions())
 
 
 class ImageOperand(NamedTuple):
@@ -87,12 +90,14 @@ class ImageOperand(NamedTuple):
         return image_kernels() if is_large and forward.switches.fast_convolutions else None
 
 
-def converts_for_convolution(forward: ForwardPass, images: Tensor, weight: Tensor, num_filters: int) -> bool:
+def converts_for_convolution(images: Tensor, weight: Tensor, *, is_transposed: bool) -> bool:
     """Whether a convolution gains from converting ordinary images."""
-    if not is_in_checkpoint() and not _pays_for_conversion(images, weight.numel(), num_filters):
-        return False
+    return is_in_checkpoint() or _pays_for_conversion(images, weight.numel(), weight.size(1 if is_transposed else 0))
+
+
+def note_conversion(forward: ForwardPass) -> None:
+    """Note that a convolution has converted its input."""
     _CONVERTING.add(forward)
-    return True
 
 
 def converts_for_normalization(forward: ForwardPass, images: Tensor) -> bool:
@@ -105,10 +110,6 @@ def converts_for_normalization(forward: ForwardPass, images: Tensor) -> bool:
 
 
 def _pays_for_conversion(images: Tensor, num_weights: int, num_filters: int) -> bool:
-    """In a checkpointed block nobody asks this, and each kernel converts.
-
-    A hook may expose a tensor in the block's forward alone. Its recomputation must make the same nodes all the same.
-    """
     num_pixels = images.numel() // images.size(1)
     work = 2 * num_pixels * num_weights  # a multiplication and an addition for each pixel and weight
     return num_filters >= calls.MIN_CONVERTED_CHANNELS and work >= calls.least_converted_work() * cost.MIN_WORK

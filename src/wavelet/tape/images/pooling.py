@@ -10,14 +10,12 @@ from torch.nn import functional as F
 
 from wavelet._utils._torch.autograd import SelfContainedFunction
 from wavelet._utils._torch.interception import apply_own, is_in_checkpoint
-from wavelet._utils._torch.tensors import is_plain_memory
 from wavelet.devices.convolutional import calls
-from wavelet.devices.convolutional.library import channels_last
 from wavelet.devices.convolutional.sliding_windows import NativeWindows, SquareWindow
 from wavelet.devices.convolutional.strides import with_usual_strides
 from wavelet.tape import audit
 from wavelet.tape.forward import ForwardPass
-from wavelet.tape.images.gradients import Gradients, is_ordinary_backward
+from wavelet.tape.images.gradients import Gradients, for_node, is_ordinary_backward
 from wavelet.tape.images.operands import ImageOperand, handles_images
 from wavelet.tape.images.tensor import has_two_layouts, hide
 
@@ -64,10 +62,9 @@ class KernelMaxPool(SelfContainedFunction):
         (winners,) = ctx.saved_tensors
         if is_ordinary_backward(gradient):
             grad_images = ctx.kernel.pool_gradient(gradient, winners, ctx.shape, ctx.window)
-            return with_usual_strides(grad_images) if ctx.needs_copy else grad_images, None, None, None
-        count, channels, height, width = ctx.shape
-        indices = ctx.kernel.pool_indices(winners, ctx.shape, ctx.window).flatten(2)
-        zeros = torch.zeros(count, channels, height * width, dtype=gradient.dtype, device="cpu")
-        grad_images = zeros.scatter_add(2, indices, gradient.reshape(indices.shape)).view(ctx.shape)
-        keeps_layout = ctx.is_converted or not is_plain_memory(grad_images)
-        return grad_images if keeps_layout else channels_last(grad_images), None, None, None
+        else:
+            count, channels, height, width = ctx.shape
+            indices = ctx.kernel.pool_indices(winners, ctx.shape, ctx.window).flatten(2)
+            zeros = torch.zeros(count, channels, height * width, dtype=gradient.dtype, device="cpu")
+            grad_images = zeros.scatter_add(2, indices, gradient.reshape(indices.shape)).view(ctx.shape)
+        return for_node(grad_images, is_converted=ctx.is_converted, needs_copy=ctx.needs_copy), None, None, None

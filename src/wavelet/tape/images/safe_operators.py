@@ -24,7 +24,7 @@ OPERATORS = SAFE - {torch.conv2d, torch.conv_transpose2d}
 """Torch's node would give the weight of a convolution a channels-last gradient, so those always get ours."""
 _NORMS = F.batch_norm, F.group_norm
 _JOINS = torch.cat, torch.concat
-_SAVING_NOTHING = frozenset({torch.add, Tensor.add, Tensor.add_, *_JOINS, torch.mean, Tensor.mean, F.interpolate})
+_SAVING_NOTHING = frozenset({torch.add, Tensor.add, Tensor.add_, *_JOINS, torch.mean, Tensor.mean})
 """The usual readers of a normalized tensor whose nodes save neither an operand nor the result."""
 _SETTINGS = frozenset({int, float, bool, str, type(None)})
 """The types of most arguments. ``isinstance`` is slow to find that a value is not a tensor."""

@@ -6,7 +6,7 @@ the result has the usual layout again before the class sees it. So each such con
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -14,7 +14,6 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from wavelet._utils.blame import delegate
-from wavelet.optimizations.kernels.interface import Handler
 
 _MIN_FILTERS = 32 * 32
 """The fewest 3 × 3 filters for which Winograd's algorithm saves more time than the two copies take."""
@@ -33,7 +32,7 @@ def may_gain_inside_subclass(args: Sequence[Any]) -> bool:
 class InsideSubclass(TorchFunctionMode):
     """Lets a subclass handle a call first, and gives ``convolve`` the convolution that it passes on."""
 
-    def __init__(self, convolve: Handler) -> None:
+    def __init__(self, convolve: Callable[[Any, Any, Any], Any]) -> None:
         super().__init__()
         self._convolve = convolve
 
