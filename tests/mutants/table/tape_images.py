@@ -20,7 +20,7 @@ MUTANTS = [
         NODES,
         " or may_be_hooked(ctx)",
         "",
-        f"{GRADIENTS}::test_a_hook_sees_and_changes_the_plain_loops_gradients[backward-activation-SiLU]",
+        f"{GRADIENTS}::test_a_hook_sees_and_changes_the_plain_loops_gradients[node-activation-SiLU]",
     ),
     Mutant(
         "hidden-taken-gradient",
@@ -76,10 +76,10 @@ MUTANTS = [
         f"{GRADIENTS}::test_a_backward_reads_the_running_statistics_as_they_are_then",
     ),
     Mutant(
-        "hidden-from-outside",
-        "tape/images/tensor.py",
-        " or is_from_outside else",
-        " else",
-        f"{GRADIENTS}::test_a_block_is_recomputed_alike_after_its_closure_was_exposed",
+        "hidden-in-a-block",
+        "tape/images/operands.py",
+        "return is_in_checkpoint() or (",
+        "return (",
+        f"{GRADIENTS}::test_a_block_is_recomputed_alike_after_a_hook_that_only_its_forward_had[first]",
     ),
 ]

@@ -179,6 +179,12 @@ def written_part(_, maps):
 def ordinary_residual(model, maps):
     shortcut = maps.flip(3)
     shortcut.register_hook(viewed)
+    return model.norm(maps) + shortcut
+
+
+def ordinary_residual_of_tokens(model, maps):
+    shortcut = maps.flip(3)
+    shortcut.register_hook(viewed)
     total = model.norm(maps) + shortcut
     return total.permute(0, 2, 3, 1).contiguous().tanh().permute(0, 3, 1, 2).contiguous()
 
@@ -198,7 +204,7 @@ def computed_weight(model, maps):
     [
         *(changed_result, overwritten_residual, changed_residual, scaled_residual, doubled, two_readers),
         *(residual_without_activation, read_and_then_overwritten, frozen_in_between, activated_without_gradient),
-        *(normalized_part, written_part, ordinary_residual, scripted, computed_weight),
+        *(normalized_part, written_part, ordinary_residual, ordinary_residual_of_tokens, scripted, computed_weight),
     ],
 )
 def test_only_what_is_unchanged_is_fused(between):

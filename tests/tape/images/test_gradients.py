@@ -8,6 +8,8 @@ from torch import nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
+from wavelet.devices.convolutional import calls
+
 from .networks import (
     ALL_KERNELS,
     FUSED,
@@ -88,7 +90,7 @@ def test_the_gradient_of_an_activation_can_be_asked_for_after_the_forward(access
 
 @pytest.mark.parametrize("network", NETWORKS.values(), ids=list(NETWORKS))
 @each_layer
-@pytest.mark.parametrize("kind", ["tensor", "full_backward", "full_backward_pre", "backward"])
+@pytest.mark.parametrize("kind", ["tensor", "node", "full_backward", "full_backward_pre", "backward"])
 @pytest.mark.filterwarnings("ignore:Using a non-full backward hook", "ignore:Full backward hook is firing")
 def test_a_hook_sees_and_changes_the_plain_loops_gradients(kind, layer, network):
     def scenario(model):
@@ -102,8 +104,13 @@ def test_a_hook_sees_and_changes_the_plain_loops_gradients(kind, layer, network)
         def hook_the_result(_, __, maps):
             maps.register_hook(lambda gradient: change(None, (gradient,))[0])
 
+        def hook_the_node(_, __, maps):
+            maps.grad_fn.register_hook(partial(change, None))
+
         if kind == "tensor":
             module.register_forward_hook(hook_the_result)
+        elif kind == "node":
+            module.register_forward_hook(hook_the_node)
         else:
             getattr(module, f"register_{kind}_hook")(change)
         train(model)
@@ -236,7 +243,9 @@ def test_a_checkpointed_block_gets_the_kernels(way, is_reentrant, network):
 
 
 @pytest.mark.parametrize("layer", ["first", "norm", "activation", "second", "relu"])
-def test_a_block_is_recomputed_alike_after_a_hook_that_only_its_forward_had(layer):
+def test_a_block_is_recomputed_alike_after_a_hook_that_only_its_forward_had(layer, monkeypatch):
+    monkeypatch.setattr(calls, "MIN_CONVERTED_CHANNELS", 64)  # so no layer would convert outside of a block
+
     def step(model):
         seen = []
         with getattr(model, layer).register_forward_hook(lambda _, __, maps: seen.append(maps.flatten())):
@@ -247,9 +256,11 @@ def test_a_block_is_recomputed_alike_after_a_hook_that_only_its_forward_had(laye
     assert_as_plain(Network(), step, {"fast convolutions", "fast normalization", "fast max pooling"})
 
 
-def test_a_block_is_recomputed_alike_after_its_closure_was_exposed():
+@pytest.mark.parametrize("reader", ["prelu", "second", "norm", "pool"])
+def test_a_block_is_recomputed_alike_after_its_closure_was_exposed(reader):
     def between(model, maps):
-        result = checkpoint(lambda: F.prelu(maps, model.norm.bias).sigmoid(), use_reentrant=False)
-        return result + maps.flip(3)
+        read = partial(F.prelu, weight=model.norm.bias) if reader == "prelu" else getattr(model, reader)
+        result = checkpoint(lambda: read(maps).sigmoid(), use_reentrant=False)
+        return result + maps.flip(3).mean()
 
     assert_as_plain(Network(between=between), kernels={"fast convolutions"})

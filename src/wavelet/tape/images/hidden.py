@@ -6,6 +6,7 @@ writes, and the nodes that have saved it read the new memory. They see a write t
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
@@ -20,7 +21,6 @@ from wavelet._utils._torch.interception import is_in_checkpoint, outside_transfo
 from wavelet._utils._torch.nodes import redirect_saved_result
 from wavelet._utils._torch.tensors import storage_id, version_of, without_dispatch_modes
 from wavelet.devices.convolutional.strides import with_usual_strides
-from wavelet.tape.forward import here
 from wavelet.tape.images.gradients import in_usual_order
 
 with torch.inference_mode(False):
@@ -46,7 +46,6 @@ class HiddenImages:
         is_converted: Whether the plain loop's tensor has the usual strides. Otherwise it is channels-last too.
 
     Attributes:
-        block: The checkpointed block in which the tensor was made, or None.
         origin: The `wavelet.tape.images.origins.Origin` of the values, if they can be computed again.
         is_read: Whether an operator has read the hidden values, and so may send them a channels-last gradient.
         is_saved: Whether a node may need their memory.
@@ -65,12 +64,12 @@ class HiddenImages:
     parts: Sequence[tuple[Tensor, int, int]] = ()
     exposed_version: int | None = None
     _recomputed_memory: Tensor | None = None
+    _is_python_ending = staticmethod(sys.is_finalizing)  # by then this file's globals may be gone
 
     def __init__(self, values: Tensor, *, is_converted: bool) -> None:
         self.values = values
         self.is_converted = is_converted
         self.exposure = Exposure()
-        self.block = here.block
 
     def part(self, view: Tensor, dim: int, start: int) -> HiddenImages:
         """Return the state of a view from a split of these values. They are exposed together."""
@@ -130,6 +129,8 @@ class HiddenImages:
 
     @never_compiled(callees_too=True)
     def __del__(self) -> None:
+        if self._is_python_ending():
+            return
         if self.is_recomputed and not self.is_saved and not self.exposure.has_happened:
             with _unobserved(), torch.inference_mode(False):
                 self.drop_memory()

@@ -18,7 +18,7 @@ from wavelet._utils._torch.autograd import SelfContainedFunction
 from wavelet.devices.convolutional.calls import are_vectors, is_float32
 from wavelet.devices.convolutional.fusion import RELU, normalize_in_torch
 from wavelet.devices.convolutional.native import ImageKernels
-from wavelet.devices.convolutional.normalization import Normalization, NormSettings
+from wavelet.devices.convolutional.normalization import Normalization
 from wavelet.tape.images.gradients import Gradients, for_node, for_torch, is_ordinary_backward, may_be_hooked
 from wavelet.tape.images.hidden import is_dropped
 from wavelet.tape.images.operands import ImageOperand
@@ -58,7 +58,7 @@ class KernelNormalization(SelfContainedFunction):
                 norm, gradient, None, (*needs, False)
             )
         else:
-            grad_images, grad_weight, grad_bias = _in_torch(ctx.settings, gradient, images, weight, running, needs)
+            grad_images, grad_weight, grad_bias = _in_torch(ctx, gradient, images, weight, running)
         grad_images = for_node(grad_images, is_converted=ctx.is_converted, needs_copy=ctx.needs_copy)
         return grad_images, grad_weight, grad_bias, None, None, None, None
 
@@ -77,21 +77,17 @@ def _is_unchanged(norm: Normalization, gradient: Tensor, running: Sequence[Tenso
 
 
 def _in_torch(
-    settings: NormSettings,
-    gradient: Tensor,
-    images: Tensor,
-    weight: Tensor | None,
-    running: Sequence[Tensor],
-    needs: Sequence[bool],
+    ctx: Any, gradient: Tensor, images: Tensor, weight: Tensor | None, running: Sequence[Tensor]
 ) -> Gradients:
-    """Differentiate torch's normalization, in the usual layout, for which its backwards have fewer faults."""
-    needs_images, needs_weight, needs_bias = needs
+    """Differentiate torch's normalization in the plain loop's layout, which a second derivative passes on."""
+    needs_images, needs_weight, needs_bias = needs = ctx.needs_input_grad[:3]
+    is_usual = ctx.is_converted or not needs_images  # or GroupNorm's backward would crash
     creates_graph = torch.is_grad_enabled()
-    gradient = for_torch(gradient, is_converted=True)
+    gradient = for_torch(gradient, is_converted=is_usual)
     with torch.enable_grad():
-        images = for_torch(images, is_converted=True)
+        images = for_torch(images, is_converted=is_usual)
         weight = None if weight is None else weight.view_as(weight)
-        output = normalize_in_torch(settings, images, weight, None, *(running or (None, None)))
+        output = normalize_in_torch(ctx.settings, images, weight, None, *(running or (None, None)))
     operands: list[Any] = [operand for operand, is_needed in zip((images, weight), needs, strict=False) if is_needed]
     found = torch.autograd.grad(output, operands, gradient, create_graph=creates_graph) if operands else ()
     grad_bias = gradient.sum((0, 2, 3)) if needs_bias else None

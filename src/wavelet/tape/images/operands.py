@@ -1,7 +1,7 @@
 """Decides, before a kernel runs, whether it may take some images, and in which layout the plain loop has them.
 
-In a checkpointed block, each kernel converts ordinary images of any size. A hook may expose a tensor in the block's
-forward alone, and its recomputation must make the same nodes all the same.
+In a checkpointed block, each kernel converts ordinary images of any size. A tensor may be hidden in the block's
+forward and exposed in its recomputation, or the reverse, and both must save the same tensors.
 """
 
 from __future__ import annotations

@@ -11,7 +11,6 @@ from wavelet._utils._torch.interception import without_modes
 from wavelet._utils._torch.tensors import wrapper_of
 from wavelet.devices.convolutional.strides import has_usual_strides
 from wavelet.tape.errors import LazyTensorError
-from wavelet.tape.forward import here
 from wavelet.tape.images.hidden import HiddenImages
 from wavelet.tape.substitute import Substitute
 
@@ -61,15 +60,8 @@ class ImageTensor(Substitute):
 
 
 def hidden_state(value: Any) -> HiddenImages | None:
-    """Return the state of an image tensor that an operator may get hidden here, and None for any other value.
-
-    A checkpointed block takes no hidden tensor from outside, which could be exposed before the block is recomputed.
-    """
-    if type(value) is not ImageTensor:
-        return None
-    state = value.state
-    is_from_outside = here.block is not None and state.block is not here.block
-    return None if state.exposure.has_happened or is_from_outside else state
+    """Return the state of an image tensor that is still hidden, and None for any other value."""
+    return value.state if type(value) is ImageTensor and not value.state.exposure.has_happened else None
 
 
 def hide(values: Tensor, *, is_converted: bool, is_saved: bool = False) -> Tensor:
