@@ -9,6 +9,7 @@ nav:
 - Getting started:
   - Overview: README.md
   - Installation: installation.md
+  - One line in your loop: optimize.md
   - Scripts without edits: launcher.md
   - Training loop: guide.md
   - Examples: examples/README.md

@@ -23,6 +23,7 @@ settings.register_profile("short", max_examples=40, deadline=None, derandomize=T
 settings.register_profile("long", max_examples=20_000, deadline=None)
 settings.load_profile("short")  # before pytest reads --hypothesis-profile
 
+from tests.support.optimized import unpatch_torch
 from tests.support.processes import forked_worker, share_servers
 from wavelet import Wavelet
 from wavelet._utils._torch import self_tests
@@ -73,6 +74,11 @@ def _two_threads():
     torch.set_num_threads(2)
     yield
     torch.set_num_threads(before)
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _without_earlier_optimized_models():
+    unpatch_torch()
 
 
 @pytest.fixture

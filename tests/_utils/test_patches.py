@@ -10,6 +10,7 @@ from torch import nn
 from torch.utils import checkpoint
 
 import wavelet
+import wavelet.tape.optimize  # which registers its patch
 from tests.support.logs import Log
 from tests.support.texts import Text, next_token, texts
 from wavelet._utils._torch.collectives import noticing_collectives
@@ -56,7 +57,7 @@ def test_all_are_used_and_then_restored(large_models):
     before = patchable()
     used = train("synchronous", fails=False) | train("predicted", fails=False)
     for_ranks = {"collectives", "lookups", "ddp calls"}
-    for_others = {*for_ranks, "activations", "fabric", "scripts", "draws"}
+    for_others = {*for_ranks, "activations", "fabric", "scripts", "draws", "tape"}
     assert used - {"fabric", "draws"} == PATCHES.keys() - for_others
     assert patchable() == before
     for update in ("synchronous", "predicted"):

@@ -12,6 +12,7 @@ from torch.nn import functional as F
 from torch.utils import checkpoint
 
 import wavelet
+from tests.support.optimized import unpatch_torch
 from wavelet._utils._torch.patches import PATCHES
 from wavelet.batch import cost
 
@@ -69,7 +70,7 @@ def test_undoing_restores_the_model_and_then_torch():
     def patched():
         return nn.Module._call_impl, dict(vars(checkpoint)), vars(torch._C.ScriptFunction)["__call__"]
 
-    gc.collect()
+    unpatch_torch()
     model = Encoder()
     before, attributes, wanted = patched(), set(vars(model)), run(model)
     outputs = run(wavelet.optimize(model))

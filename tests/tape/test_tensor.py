@@ -32,7 +32,8 @@ def test_a_write_reaches_exactly_torchs_aliases(view, writes_base):
         outputs = run(model)
         other = view(outputs)
         (outputs if writes_base else other).mul_(3)
-        return outputs, other
+        before_any_replay = [tensor.flatten()[:2] + 0 for tensor in (outputs, other)]
+        return before_any_replay, outputs, other
 
     assert_same(program)
 

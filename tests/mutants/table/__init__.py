@@ -27,6 +27,7 @@ from . import (
     split_products,
     splitting_batches,
     splitting_check,
+    tape,
     tape_images,
     user_state,
 )
@@ -53,6 +54,7 @@ MUTANTS = [
     *packing.MUTANTS,
     *products.MUTANTS,
     *split_products.MUTANTS,
+    *tape.MUTANTS,
     *convolutional.MUTANTS,
     *layout.MUTANTS,
     *side_effects.MUTANTS,

@@ -1,0 +1,123 @@
+"""The guards of the tape, apart from those of single rules, which generated calls compare with torch."""
+
+from ..mutant import Mutant
+
+
+def mutant(name, file, snippet, replacement, test):
+    return Mutant(f"tape-{name}", f"tape/{file}.py", snippet, replacement, f"tests/tape/{test}")
+
+
+MUTANTS = [
+    mutant(
+        "changed-operand",
+        "held",
+        "        if self.is_current():",
+        "        if True:",
+        "test_tape.py::test_a_late_read_gets_the_weights_of_the_forward[wide-through data]",
+    ),
+    mutant(
+        "changed-facts",
+        "held",
+        " and _facts_of(self.tensor) == self._facts",
+        "",
+        "test_tape.py::test_a_weight_that_was_frozen_in_the_forward_gets_no_gradient",
+    ),
+    mutant(
+        "unseen-write",
+        "held",
+        "result.register_hook(_refuse_gradient)",
+        "pass",
+        "test_tape.py::test_an_unseen_write_before_a_late_operator_refuses_the_backward[True]",
+    ),
+    Mutant(
+        "tape-foreign-view",
+        "_utils/_torch/copy_on_write.py",
+        " or num_other_users(tensor)",
+        "",
+        "tests/tape/test_tape.py::test_an_earlier_foreign_view_writes_the_weight_alone_and_follows_it[from_dlpack]",
+    ),
+    mutant(
+        "settings",
+        "tape",
+        "with entry.ambient.restored():",
+        "if True:",
+        "test_tape.py::test_a_replay_has_the_settings_of_the_forward",
+    ),
+    mutant(
+        "old-weights",
+        "aging",
+        " or not is_latest or ages[earlier] > _MAX_AGE",
+        "",
+        "test_tape.py::test_outputs_that_are_kept_over_updates_hold_at_most_one_old_copy_of_the_weights",
+    ),
+    mutant(
+        "many-tapes",
+        "aging",
+        "len(forwards) > _MAX_FORWARDS",
+        "False",
+        "test_tape.py::test_an_evaluation_that_collects_its_predictions_holds_few_tapes[True]",
+    ),
+    mutant(
+        "write-to-alias",
+        "dispatch",
+        " or not target.is_alone",
+        "",
+        "test_tensor.py::test_a_write_reaches_exactly_torchs_aliases[True-features]",
+    ),
+    mutant(
+        "settling-an-alias",
+        "tensor",
+        " and self.is_alone",
+        "",
+        "test_tensor.py::test_a_write_through_numpy_reaches_a_base_that_lives",
+    ),
+    mutant(
+        "shared-rows",
+        "rows",
+        "return values.view_as(values)",
+        "pass",
+        "test_gradients.py::test_a_copy_that_shares_its_rows_has_a_gradient_of_its_own",
+    ),
+    mutant(
+        "shares-of-a-gradient",
+        "gradients",
+        "_unchanged), *pieces]",
+        "_unchanged)]",
+        "test_gradients.py::test_autograd_grad_adds_the_shares_of_both_graphs[both graphs]",
+    ),
+    mutant(
+        "made-up-gradient",
+        "gradients",
+        "part.zeros.were_used",
+        "False",
+        "test_gradients.py::test_the_gradient_of_attention_weights_that_have_hidden_the_padding_is_refused",
+    ),
+    mutant(
+        "fused-logits",
+        "gradients",
+        "part.rows.is_bypassed",
+        "False",
+        "kernels/test_cross_entropy.py::test_the_gradient_of_fused_logits_is_refused_and_the_switch_gives_it",
+    ),
+    mutant(
+        "twins",
+        "checkpointing",
+        "self.twin(tensor.cell) if tensor.cell in self.inputs else tensor",
+        "tensor",
+        "test_checkpointing.py::test_a_block_may_capture_a_lazy_tensor[True]",
+    ),
+    mutant(
+        "random-state",
+        "reentrant",
+        "torch.set_rng_state(random_state)",
+        "pass",
+        "test_checkpointing.py::test_the_recomputation_drops_what_the_forward_has_dropped[False-True]",
+    ),
+    mutant(
+        "lost-gradient",
+        "substitute",
+        "raise LazyTensorError",
+        "LazyTensorError",
+        "test_boundaries.py::test_a_transform_of_an_output_that_would_lose_its_gradient_is_refused",
+    ),
+]
