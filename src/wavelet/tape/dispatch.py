@@ -40,7 +40,7 @@ _METADATA = frozenset(
     }
 )
 """The questions that a tensor's rows answer as the tensor does."""
-_SIZES = frozenset({Tensor.numel, torch.numel, Tensor.nelement, Tensor.ndimension, Tensor.__len__})
+_SIZES = frozenset({Tensor.numel, torch.numel, Tensor.nelement, Tensor.dim, Tensor.__len__})
 
 
 @never_compiled(callees_too=False)
@@ -66,7 +66,19 @@ def _dispatch(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any], *, is_co
         return func(*args, **kwargs)
     if func in COMPOSITES:
         return COMPOSITES[func](*args, **kwargs)
+    if func is Tensor.__getitem__:
+        args = args[0], _with_integer_bounds(args[1])
     return run_lazily(func, args, kwargs, func)
+
+
+def _with_integer_bounds(index: Any) -> Any:
+    """Replace the bounds of slices by integers, as torch does with a length that is a tensor."""
+    if type(index) is tuple:
+        return tuple([_with_integer_bounds(item) if type(item) is slice else item for item in index])
+    if type(index) is not slice or Tensor not in (type(index.start), type(index.stop)):
+        return index
+    start, stop = (bound.__index__() if type(bound) is Tensor else bound for bound in (index.start, index.stop))
+    return slice(start, stop, index.step)
 
 
 def run_lazily(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any], operator: Any) -> Any:

@@ -86,8 +86,8 @@ def elementwise_rows(call: OperatorCall, *args: Any, **options: Any) -> Packed |
     lead = leading_part(call)
     if lead is None or not _is_elementwise(call) or _may_raise_at_padding(call):
         return None
-    if any(zeros_of(lazy) for lazy in call.lazies):  # only the dense form keeps track of them
-        return None
+    if any(zeros_of(lazy) for lazy in call.lazies) or _adds_hiding_mask(call, lead):
+        return None  # only the dense form keeps track of those zeros, and of hidden entries
     part = lead.with_rows(on_rows(call, lead), None)
     part.strides = _strides(call, part.shape)
     return part
@@ -127,7 +127,8 @@ def _is_elementwise(call: OperatorCall) -> bool:
     if call.func in _LOSSES:
         options = call.kwargs
         is_unreduced = options["reduction"] == "none" and options.get("reduce") is options.get("size_average") is None
-        return is_unreduced and call.args[0].shape == call.args[1].shape
+        input, target, weight = *call.args, options.get("weight")
+        return is_unreduced and input.shape == target.shape and (weight is None or weight.shape == input.shape)
     name = call.name
     if name in ("max", "min"):
         return len(call.args) == 2 and isinstance(call.args[1], Tensor)
@@ -195,18 +196,32 @@ def _unread(call: OperatorCall, place: int, mask: Tensor) -> Tensor:
 
 def _may_hide_padding(call: OperatorCall, part: Packed, mask: Tensor) -> bool:
     """Rule out most factors at once, such as a norm's weight or a rotation."""
-    if mask.dim() > len(part.shape) or mask.dim() < len(part.shape) - max(part.dims):
+    if not _may_span_tokens(part, mask):
         return False
     if part.is_known:
         return part.rows.step is not None  # a mask can only spare it the rows that still wait
-    if call.name != "mul":
-        return True
+    return call.name != "mul" or not _at_first_padding(part, mask)
+
+
+def _adds_hiding_mask(call: OperatorCall, part: Packed) -> bool:
+    """Whether the call seems to put the padding out of the reach of a softmax or a maximum over the tokens."""
+    mask = call.args[-1] if call.name in ("add", "sub") and len(call.args) == 2 else None
+    if type(mask) is not Tensor or part.is_known or not _may_span_tokens(part, mask) or not mask.is_floating_point():
+        return False
+    return bool(_at_first_padding(part, mask.detach()).abs() >= -HIDDEN)
+
+
+def _may_span_tokens(part: Packed, mask: Tensor) -> bool:
+    return len(part.shape) - max(part.dims) <= mask.dim() <= len(part.shape)
+
+
+def _at_first_padding(part: Packed, mask: Tensor) -> Tensor:
     mask = with_dims(mask, len(part.shape))
     index, position = [0] * mask.dim(), part.tokens.first_padding
     for dim in reversed(part.dims):
         position, place = divmod(position, part.shape[dim])
         index[dim] = place if mask.shape[dim] > 1 else 0
-    return not mask[tuple(index)]
+    return mask[tuple(index)]
 
 
 def _is_mask_of_softmax(call: OperatorCall) -> bool:
