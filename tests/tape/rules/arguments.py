@@ -19,7 +19,7 @@ class Arguments:
         self._unchecked = ()
 
     def never_spoiling(self, *names):
-        """Name the arguments that torch does not check reliably, so that it may read beyond their memory."""
+        """Name the arguments with whose wrong values torch reads beyond its memory, or fails only for some strides."""
         self._unchecked = names
         return self
 

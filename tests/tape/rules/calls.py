@@ -494,7 +494,7 @@ def gather(draw, operator):
         index = draw.ordinary(of_index, torch.long, (0, 1)).where(draw.real(of_index), -100)
     if operator.__name__ == "gather":
         return Arguments(input=input, dim=dim, index=index)
-    return Arguments(input=input, indices=index, dim=dim)
+    return Arguments(input=input, indices=index, dim=dim).never_spoiling("dim")
 
 
 @generates("scatter scatter_add")
@@ -607,6 +607,8 @@ def triangle(draw, operator):
 def pad(draw, operator):
     widths = [draw.choice(0, 0, 1, 2, -1) for _ in range(draw.choice(2, 2, 4))]
     mode = draw.choice(*["constant"] * 5, "reflect", "replicate", "circular")
+    if mode == "circular":  # where it crops, torch may leave entries uninitialized
+        widths = [abs(width) for width in widths]
     value = draw.choice(None, 0.0, 1.5) if mode == "constant" else None
     return Arguments(input=draw.lazy(draw.layout()), pad=widths, mode=mode, value=value)
 
@@ -688,7 +690,8 @@ def normalization(draw, operator):
 @generates("normalize")
 def normalize(draw, operator):
     letters = draw.layout()
-    return Arguments(input=draw.lazy(letters), p=draw.choice(2.0, 1.0), dim=draw.dim(letters))
+    bounds = POSITIVE if draw.dtype == torch.bfloat16 else None  # rounding would decide the gradient of a tiny norm
+    return Arguments(input=draw.lazy(letters, None, bounds), p=draw.choice(2.0, 1.0), dim=draw.dim(letters))
 
 
 # Layers and products
