@@ -31,7 +31,7 @@ def bitsandbytes_in_8_bits(call: OperatorCall, input: Tensor, weight: Tensor, ou
 @library_rule("bitsandbytes.MatMul4Bit", "bitsandbytes.MatMul8bitFp")
 def bitsandbytes_function(call: OperatorCall, input: Tensor, weight: Tensor, out: Any, bias: Any, state: Any) -> Any:
     """Multiply with a quantized weight."""
-    if out is not None or weight.requires_grad:
+    if out is not None or weight.requires_grad or (bias is not None and bias.dim() != 1):
         return None
     func = call.func
     call.replay_as(func, input, weight, None, bias, copy.copy(state))  # evaluation may convert the layer's own
@@ -50,6 +50,8 @@ def torchao_linear(call: OperatorCall, input: Tensor, weight: Tensor, bias: Tens
     kind = type(weight)
     is_known = kind.__module__.startswith("torchao.") and kind.__name__ in _WEIGHT_ONLY
     if not is_known or getattr(weight, "act_quant_kwargs", None) is not None or weight.requires_grad:
+        return None
+    if bias is not None and bias.dim() != 1:
         return None
     return _quantized(call, input, weight, lambda rows: call.func(rows, weight, bias))
 
