@@ -42,7 +42,7 @@ def test_no_program_differs_without_a_warning_and_most_keep_the_kernels(worker):
 
 
 def test_no_program_differs_under_optimize_and_all_keep_the_kernels(worker):
-    outcomes = {seed: worker.compare_through("optimize", seed) for seed in (*range(20), 453, 6016)}
+    outcomes = {seed: worker.compare_through("optimize", seed) for seed in (*range(20), 341, 453, 6016)}
     assert not {seed: outcome.details for seed, outcome in outcomes.items() if outcome.failure}
     assert not {seed: outcome.reason for seed, outcome in outcomes.items() if not outcome.keeps_kernels}
 

@@ -15,10 +15,12 @@ import torch
 from torch import Tensor
 
 from wavelet._utils._torch.autograd import SelfContainedFunction
+from wavelet._utils._torch.tensors import is_plain_memory
 from wavelet.devices.convolutional.calls import are_vectors, is_float32
 from wavelet.devices.convolutional.fusion import RELU, normalize_in_torch
 from wavelet.devices.convolutional.native import ImageKernels
 from wavelet.devices.convolutional.normalization import Normalization
+from wavelet.devices.convolutional.strides import with_channels_last_strides
 from wavelet.tape.images.gradients import Gradients, for_node, for_torch, is_ordinary_backward, may_be_hooked
 from wavelet.tape.images.hidden import is_dropped
 from wavelet.tape.images.operands import ImageOperand
@@ -84,6 +86,8 @@ def _in_torch(
     is_usual = ctx.is_converted or not needs_images  # or GroupNorm's backward would crash
     creates_graph = torch.is_grad_enabled()
     gradient = for_torch(gradient, is_converted=is_usual)
+    if not is_usual and is_plain_memory(gradient):  # BatchNorm's backward misreads an unusual stride for a size of one
+        gradient = with_channels_last_strides(gradient)
     with torch.enable_grad():
         images = for_torch(images, is_converted=is_usual)
         weight = None if weight is None else weight.view_as(weight)
