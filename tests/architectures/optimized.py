@@ -6,7 +6,8 @@
 Each architecture gets three or four kinds of batch. It *skips* if it makes under 95% of the multiplications of its
 linear layers for each of them, and no replay repeats one of those.
 
-The exit status is 1 if a gradient differs by more than 5e-4, or if a run crashes.
+The exit status is 1 if a run crashes, or if a gradient differs by more than 5e-4. Rounding *flips ReLUs* in a deep
+network, so a larger difference is excused if there is none in float64, and every kernel passes an audit in float32.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ import warnings
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 os.environ["HF_HUB_OFFLINE"] = "1"  # some default configurations would download their parts
 
@@ -31,8 +33,8 @@ from wavelet.testing import as_large_model
 from wavelet.tools.report.machine import available_cores
 
 from . import results
-from .cases import describe, find_case
-from .plain import TOLERANCE, difference, own_loss, take_result
+from .cases import Case, describe, find_case
+from .plain import TOLERANCE, difference, own_loss, plain_loop, take_result
 from .tasks import tasks_of
 from .workers import Record, run_all
 
@@ -61,7 +63,9 @@ def examine(name: str) -> Iterator[Record]:
         yield {"outcome": "crashes", "detail": describe(error)}
         return
     error, place = max(errors)
-    if error > TOLERANCE:
+    if error > TOLERANCE and is_only_rounding(case):
+        yield {"outcome": "flips ReLUs", "detail": f"{error} in {place}"}
+    elif error > TOLERANCE:
         yield {"outcome": "WRONG", "detail": f"{error} in {place}"}
     elif causes:
         yield {"outcome": "replays", "detail": ", ".join(causes) + f" {[round(share, 2) for share in shares]}"}
@@ -70,6 +74,21 @@ def examine(name: str) -> Iterator[Record]:
             "outcome": "skips" if max(shares) < MAX_SHARE else "computes all",
             "detail": f"{case.task}, {max(shares):.0%}",
         }
+
+
+def is_only_rounding(case: Case) -> bool:
+    """Whether the gradient is right in float64, and each kernel, which float64 does not get, passes an audit."""
+
+    def double(value: Any) -> Any:
+        return value.double() if isinstance(value, torch.Tensor) and value.is_floating_point() else value
+
+    precise = copy.deepcopy(case.model).double()
+    batches = [{name: double(value) for name, value in batch.items()} for batch in case.batches.values()]
+    wanted = plain_loop(precise, batches)
+    with as_large_model():
+        found = plain_loop(wavelet.optimize(precise), batches)
+        plain_loop(wavelet.optimize(copy.deepcopy(case.model), audit=1), list(case.batches.values()))
+    return max(map(difference, found, wanted))[0] <= TOLERANCE
 
 
 def main() -> int:

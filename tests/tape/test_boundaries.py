@@ -184,3 +184,15 @@ def test_a_custom_function_in_inference_mode_may_call_the_model():
         forward = staticmethod(lambda ctx, scale, model: run(model) * scale)
 
     assert_same(torch.inference_mode()(lambda model: Calling.apply(torch.ones(1), model)))
+
+
+def test_an_output_that_is_assigned_to_data_shares_its_true_memory():
+    @torch.no_grad()
+    def program(model):
+        bank, outputs, other = nn.Parameter(torch.zeros(1)), run(model), run(model)
+        bank.data = outputs
+        other.data = run(model) + 1
+        outputs.mul_(2)
+        return bank, other
+
+    assert_same(program, replays=True)

@@ -272,7 +272,7 @@ def test_an_evaluation_that_collects_its_predictions_holds_few_tapes(joins):
             kept.append(run(model).amax(-1))
             kept = [torch.cat(kept)] if joins else kept
             lazies = [tensor for tensor in kept if type(tensor) is not torch.Tensor and tensor.cell.value is None]
-            assert len({forward for tensor in lazies for forward, _ in tensor.tape.current().layers}) <= 9
+            assert len({layer.forward for tensor in lazies for layer in tensor.tape.current().layers}) <= 9
         return kept
 
     assert_same(program, replays=True)

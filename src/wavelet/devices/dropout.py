@@ -59,9 +59,7 @@ class Mask(NamedTuple):
     def _levels(self) -> tuple[int, int]:
         """Return how many random integers there are, and how many of them drop an element."""
         num_levels = 256 ** self._integer_dtype().itemsize
-        return num_levels, min(
-            num_levels - 1, round(self.rate * num_levels)
-        )  # with none left, the gain is infinite
+        return num_levels, min(num_levels - 1, round(self.rate * num_levels))  # with none left, the gain is infinite
 
     def _integer_dtype(self) -> numpy.dtype[Any]:
         """Return the smallest integers that express both the rate and its complement closely enough."""

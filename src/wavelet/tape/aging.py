@@ -35,7 +35,7 @@ def end_old_tapes(model: ModelState) -> None:
     forwards: set[ForwardPass] = set()
     latest_weights: dict[int, int] = {}
     for earlier in reversed(live):
-        forwards.update(forward for forward, _ in earlier.layers)
+        forwards.update(layer.forward for layer in earlier.layers)
         is_too_old = len(forwards) > _MAX_FORWARDS
         weight = earlier.weight
         if weight is not None and weight.copy is not None and address_of(weight.copy) != address_of(weight.tensor):

@@ -63,6 +63,14 @@ def call_script(script: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> A
         return script(*args, **kwargs)
 
 
+def new_data(value: Any) -> Any:
+    """Return the true tensor for an assignment to ``.data``, as `Interceptors.new_data`."""
+    if not isinstance(value, Substitute):
+        return value
+    with without_mode():
+        return value.plain("an assignment to .data")
+
+
 def pass_through_ddp(finish: Callable[[Any], Any], output: Any) -> Any:
     """Let DDP see the graphs of lazy outputs without a replay, as `Interceptors.ddp_output`.
 

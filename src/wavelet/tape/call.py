@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Any
 
 import torch
@@ -13,6 +13,7 @@ from wavelet._utils._torch.autograd import StopRecomputationError
 from wavelet.tape.errors import AuditError, LazyTensorError
 from wavelet.tape.forward import ForwardPass, here
 from wavelet.tape.held import HeldTensor
+from wavelet.tape.layer_count import LayerCount
 from wavelet.tape.parts import KnownPart, Marked, Packed
 from wavelet.tape.rows import Compute, LazyRows
 from wavelet.tape.shadows import audit_entry
@@ -95,6 +96,12 @@ class OperatorCall:
     def rows(self, compute: Compute, *operands: Any, waits: bool = False, role: Any = None) -> LazyRows:
         """Apply ``compute`` to some rows and other operands, now or when its rows are needed."""
         return LazyRows.of(compute, operands, self.hold, waits=waits, role=role)
+
+    def count_layer(self, layer: Hashable, num_tokens: int, work_per_token: int) -> LayerCount:
+        """Declare that the call is a layer, which a replay would repeat. `LayerCount` explains the arguments."""
+        count = LayerCount(self.forward, layer, num_tokens, work_per_token)
+        self.tape.layers.append(count)
+        return count
 
     def may_alias(self, base: LazyTensor) -> None:
         """Declare that torch's result may share its memory with an operand."""

@@ -49,7 +49,7 @@ class CheckpointedBlock:
         self._forward = here.forward
         self._may_pack = here.may_pack
         with without_mode():
-            calls = None if self._forward is None else here.calls.examined()
+            calls = here.calls.examined() if self._forward is not None and self._may_pack else None
         self._state = {"is_idle": here.is_idle, "calls": calls}
         self._twins: dict[Cell, LazyTensor] | None = None
 

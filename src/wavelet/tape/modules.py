@@ -28,7 +28,6 @@ from wavelet.tape.padding import CallFrame, named_tensors
 from wavelet.tape.parts import Packed
 from wavelet.tape.rows import LazyRows
 from wavelet.tape.rulebook import library_rule
-from wavelet.tape.rules.layers import LayerCount
 from wavelet.tape.rules.operands import as_rows, leading_part
 from wavelet.tape.strides import CONTIGUOUS
 from wavelet.tape.substitute import unwrapped
@@ -70,9 +69,10 @@ def _call_outermost(original: _Call, module: Any, model: ModelState, args: Any, 
     if not tensors:  # the batch is an object of the user's, so the submodules decide
         return original(module, *args, **kwargs)
     # Only shapes decide, since the dropout masks depend on this.
-    is_large = any(_is_large(module, model, tensor) for tensor in tensors)
-    if not is_large or not has_usual_dispatch():
-        model.savings.small_forwards += not is_large
+    large = [tensor for tensor in tensors if _is_large(module, model, tensor)]
+    may_gain = any(tensor.is_cpu or model.switches.skip for tensor in large)  # the kernels are for the CPU
+    if not may_gain or not has_usual_dispatch():
+        model.savings.small_forwards += not large
         here.is_idle = True
         try:
             return original(module, *args, **kwargs)
@@ -87,9 +87,10 @@ def _call_outermost(original: _Call, module: Any, model: ModelState, args: Any, 
     if shows_all_tokens:  # or each generated token would unpack an encoder's output again
         unwrapped(tuple(tensors), {}, "a forward with a cache or with output_attentions")
     calls = CallFrame(None, model, module, args, kwargs)
+    may_pack = is_repeatable and not shows_all_tokens and model.switches.skip is not False
     try:
-        with _with_fewer_collections(), inside(forward, calls=calls, may_pack=is_repeatable and not shows_all_tokens):
-            return _rule_for(type(module))(original, module, args, kwargs)
+        with _with_fewer_collections(), inside(forward, calls=calls, may_pack=may_pack):
+            return _rule_for(module.__class__)(original, module, args, kwargs)
     finally:
         forward.masks.clear()
 
@@ -125,7 +126,7 @@ def _num_tokens(tensor: Tensor) -> float:
 
 
 def _call_inside(original: _Call, module: Any, args: Any, kwargs: Any) -> Any:
-    call = _rule_for(type(module))
+    call = _rule_for(module.__class__)
     if not child_table(module):
         return call(original, module, args, kwargs)
     assert here.forward is not None
@@ -213,5 +214,5 @@ def experts(call: OperatorCall, tokens: Tensor, chosen: Tensor, shares: Tensor, 
         call.hold(weight)
     result = call.func(*rows, *weights)
     work_per_token = chosen.size(1) * sum(weight.shape[1:].numel() for weight in weights if weight.dim() == 3)
-    LayerCount(call, layer_of(weights[0]), len(tokens), work_per_token).add(len(result), are_all=True)
+    call.count_layer(layer_of(weights[0]), len(tokens), work_per_token).add(len(result), are_all=True)
     return lead.with_rows(LazyRows(result), CONTIGUOUS)

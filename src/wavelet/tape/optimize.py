@@ -26,6 +26,7 @@ _INTERCEPTORS = Interceptors(
     function=boundaries.apply_function,
     script=boundaries.call_script,
     checkpoint=checkpointing.checkpoint,
+    new_data=boundaries.new_data,
     ddp_output=boundaries.pass_through_ddp,
 )
 

@@ -7,23 +7,26 @@ override an outer one's of the same shape. All of this is a hint: a wrong guess 
 from __future__ import annotations
 
 import dataclasses
+import enum
 import inspect
 from collections.abc import Iterator, Mapping
 from functools import lru_cache
+from itertools import chain, islice, repeat
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from wavelet._utils._torch import processor
+from wavelet._utils._torch.processor import HALVES
 from wavelet.batch import cost
 from wavelet.devices.products.row_counts import FINE
 from wavelet.tape.forward import ModelState
 from wavelet.tape.tokens import RealTokens
 
 Grid = tuple[int, ...]
-_MAX_DEPTH, _MAX_ITEMS = 3, 16
-"""How deep into containers, and how far into a sequence, the search for tensors goes. A batch is shallow."""
+_MAX_DEPTH, _MAX_ITEMS = 3, 32
+"""How deep into containers, and how far into each, the search for tensors goes. A batch is shallow."""
 _OF_OTHER_TOKENS = "encoder_", "memory", "cross", "global", "head", "loss", "label", "special", "image", "pixel"
 """A mask with such a name is about other tokens than the module's own, or about something else than padding."""
 _NO_TOKEN_IDS = "position", "type", "label", "segment", "target", "length"
@@ -32,6 +35,8 @@ _MIN_SAVED_WORK = 2
 _LOWEST_BIAS = -1e3
 """An additive mask hides the keys at which it is lower than this."""
 _IGNORED_LABEL = -100
+_DTYPES = torch.bool, torch.uint8, torch.int8, torch.int32, torch.int64, torch.float32, torch.float64, *HALVES
+"""Those of masks and ids. Some others lack the operators that examine them."""
 
 
 class CallFrame:
@@ -68,11 +73,8 @@ class CallFrame:
     def _own_tokens(self) -> dict[Grid, RealTokens]:
         args, kwargs = self._arguments
         names = _parameter_names(self._kind)
-        given = {
-            **kwargs,
-            **{names[place] if place < len(names) else "": arg for place, arg in enumerate(args[: len(names)])},
-        }
-        tensors = [*named_tensors(given), *named_tensors(args[len(names) :])]
+        given = [*zip(chain(names, repeat("")), args, strict=False), *kwargs.items()]
+        tensors = [found for name, value in given for found in named_tensors(value, name)]
         candidates = [(rank, name, tensor) for name, tensor in tensors if (rank := _rank(name, tensor)) is not None]
         labels = dict(tensors).get("labels")
         found: dict[Grid, RealTokens] = {}
@@ -95,10 +97,10 @@ class CallFrame:
             is_real = _from_ids(tensor, self._model.padding_ids)
         if is_real is None or not is_real.any():
             return None
-        if labels is not None and labels.shape == is_real.shape and not labels.is_floating_point():
+        if type(labels) is Tensor and labels.shape == is_real.shape and labels.dtype == torch.long:
             # With the padding on the left, its last position may have to predict the first token.
             predicts = torch.zeros_like(is_real)
-            predicts[:, :-1] = is_real[:, 1:] & (labels[:, 1:] != _IGNORED_LABEL)
+            predicts[:, :-1] = is_real[:, 1:] & (labels[:, 1:] != _IGNORED_LABEL).to(is_real.device)
             is_real = is_real | predicts
         saved_work = 2 * int((~is_real).sum()) * self._model.mean_weight_size
         if saved_work < _MIN_SAVED_WORK * cost.MIN_WORK * torch.get_num_threads():
@@ -114,7 +116,8 @@ def named_tensors(value: Any, name: str = "", depth: int = _MAX_DEPTH) -> Iterat
         for item in value[:_MAX_ITEMS]:
             yield from named_tensors(item, name, depth - 1)
     elif depth and (isinstance(value, Mapping) or _is_dataclass_instance(value)):
-        for key, item in (value if isinstance(value, Mapping) else getattr(value, "__dict__", {})).items():
+        entries = value if isinstance(value, Mapping) else getattr(value, "__dict__", {})
+        for key, item in islice(entries.items(), _MAX_ITEMS):
             yield from named_tensors(item, str(key), depth - 1)
 
 
@@ -128,42 +131,51 @@ def _parameter_names(kind: Any) -> tuple[str, ...]:
         parameters = list(inspect.signature(kind.forward).parameters.values())[1:]
     except (TypeError, ValueError, AttributeError):  # as for a scripted module
         return ()
-    return tuple(parameter.name for parameter in parameters if parameter.kind is parameter.POSITIONAL_OR_KEYWORD)
+    return tuple(parameter.name for parameter in parameters if parameter.kind <= parameter.POSITIONAL_OR_KEYWORD)
 
 
 def _is_of_other_tokens(name: str) -> bool:
     return any(word in name for word in _OF_OTHER_TOKENS)
 
 
-def _rank(name: str, tensor: Tensor) -> int | None:
-    """Return how likely a tensor shows the padding, with 0 for the most likely; None if it cannot."""
+class _Evidence(enum.IntEnum):
+    """The kinds of tensor that may show the padding, from the most trusted on."""
+
+    PADDING_MASK = enum.auto()
+    OTHER_MASK = enum.auto()
+    IDS = enum.auto()
+    MASK_OF_OTHER_TOKENS = enum.auto()
+    MASK_OF_SCORES = enum.auto()
+
+
+def _rank(name: str, tensor: Tensor) -> _Evidence | None:
+    """Return what a tensor seems to be, or None if it cannot show the padding."""
     if type(tensor) is not Tensor or tensor.layout is not torch.strided or tensor.is_nested or tensor.is_meta:
         return None
-    if not 2 <= tensor.dim() <= 4 or not tensor.numel() or tensor.is_complex():
+    if not 2 <= tensor.dim() <= 4 or not tensor.numel() or tensor.dtype not in _DTYPES:
         return None
     if "mask" in name:
         if _is_of_other_tokens(name):
-            return 3
-        is_square_of_positions = name in ("attn_mask", "src_mask", "tgt_mask") and len(tensor) == tensor.size(-1)
-        if tensor.dim() == 2 and is_square_of_positions:
+            return _Evidence.MASK_OF_OTHER_TOKENS
+        if tensor.dim() > 2:
+            return _Evidence.MASK_OF_SCORES
+        if name in ("attn_mask", "src_mask", "tgt_mask") and len(tensor) == tensor.size(1):  # torch's causal masks
             return None
-        return 4 if tensor.dim() > 2 else 0 if "attention" in name or "pad" in name else 1
+        return _Evidence.PADDING_MASK if "attention" in name or "pad" in name else _Evidence.OTHER_MASK
     if tensor.dim() > 2 or tensor.is_floating_point() or any(word in name for word in _NO_TOKEN_IDS):
         return None
-    return 1 if tensor.dtype == torch.bool or int(tensor.max()) <= 1 else 2
+    return _Evidence.OTHER_MASK if int(tensor.max()) <= 1 else _Evidence.IDS
 
 
 def _from_mask(name: str, mask: Tensor) -> Tensor | None:
     """Return which tokens a mask calls real, or None if it is no mask."""
-    if mask.is_floating_point() and bool(mask.min() < _LOWEST_BIAS):
-        is_real = mask > _LOWEST_BIAS
-    elif mask.dtype == torch.bool or bool(((mask == 0) | (mask == 1)).all()):
-        is_real = mask != 0
-    else:
+    is_additive = mask.is_floating_point() and bool(mask.min() < _LOWEST_BIAS)
+    if not is_additive and not bool(((mask == 0) | (mask == 1)).all()):
         return None
+    is_real = mask > _LOWEST_BIAS if is_additive else mask != 0
     if is_real.dim() > 2:  # a key is real if any query reads it
         is_real = is_real.flatten(1, -2).any(1)
-    if mask.is_floating_point() and bool(mask.min() < _LOWEST_BIAS):
+    if is_additive:
         return is_real
     # Some masks mark the padding. A batch has no empty text, and mostly has one without padding.
     has_empty_row, has_full_row = not is_real.any(1).all(), bool(is_real.all(1).any())

@@ -177,7 +177,7 @@ def _run(compute: Compute, wanted: Tensor | None, operands: list[Any]) -> Tensor
     values: Tensor = compute(wanted, *operands)
     for operand in operands:
         if operand is values:
-            return values.view_as(values)
+            values = values.view_as(values)
     return values
 
 

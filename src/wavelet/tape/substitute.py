@@ -24,6 +24,7 @@ class Substitute(Tensor):
     """
 
     switch = "skip=False"
+    __setattr__ = object.__setattr__  # the patched one is slower, and ``__torch_function__`` sees an assignment here
 
     def plain(self, cause: Any) -> Tensor:
         """Return the ordinary tensor with torch's values, strides, aliases and gradient. It is the same each time.

@@ -7,7 +7,7 @@ Only lazy tensors hold a tape, so the tape and its copies end with the last of t
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from torch import Tensor
@@ -16,6 +16,7 @@ from torch.nn import functional as F
 from wavelet._utils._torch.ambient import Ambient, never_compiled
 from wavelet.tape.forward import ForwardPass
 from wavelet.tape.held import SMALL, HeldTensor, hold_shared, refuse_gradient_after_unseen_write
+from wavelet.tape.layer_count import LayerCount
 from wavelet.tape.parts import KnownPart
 from wavelet.tape.rows import LOCK
 from wavelet.tape.savings import ReplayCause
@@ -66,9 +67,7 @@ class Tape:
         is_recomputation: Whether the tape belongs to the recomputation of a checkpointed block, which only repeats.
 
     Attributes:
-        layers: The layers that a replay would repeat, and that should then pause.
-        plain_multiplications: What these layers multiply in a replay.
-        multiplications: What they have multiplied for the real tokens.
+        layers: The calls of layers that a replay would repeat, and that should then pause.
         weight: One large weight that it holds, if possible a trained one, which shows whether there was an update.
     """
 
@@ -77,9 +76,7 @@ class Tape:
         self.is_recomputation = is_recomputation
         self.is_audited = forward.is_audited and not is_recomputation
         self.entries: deque[TapeEntry] = deque()
-        self.layers: list[tuple[ForwardPass, Hashable]] = []
-        self.plain_multiplications = 0
-        self.multiplications = [0]  # a list, which waiting rows add to without holding the tape
+        self.layers: list[LayerCount] = []
         self._joined_to: Tape | None = None
         self.weight: HeldTensor | None = None
 
@@ -96,8 +93,6 @@ class Tape:
             return
         self.entries += other.entries
         self.layers += other.layers
-        self.plain_multiplications += other.plain_multiplications
-        self.multiplications[0] += other.multiplications[0]
         if other.weight is not None:
             self._note_weight(other.weight)
         other.entries = deque()
@@ -130,16 +125,13 @@ class Tape:
             self._forget()
 
     def _count_replay(self, cause: Any) -> None:
-        savings = self.forward.savings
-        savings.multiplications += self.plain_multiplications
-        savings.repeated_multiplications += self.multiplications[0]
+        for layer in self.layers:
+            layer.add_replay(pauses=not self.is_recomputation)
         if not self.is_recomputation:
-            savings.replays[ReplayCause.of(cause)] += 1
-            for forward, layer in self.layers:
-                forward.experience.note_replay(layer, forward.number)
+            self.forward.savings.replays[ReplayCause.of(cause)] += 1
 
     def _forget(self) -> None:
-        self.layers, self.plain_multiplications, self.multiplications = [], 0, [0]
+        self.layers = []
         self.weight = None
 
     def _note_weight(self, held: HeldTensor) -> None:

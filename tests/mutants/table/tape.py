@@ -74,7 +74,7 @@ MUTANTS = [
     mutant(
         "shared-rows",
         "rows",
-        "return values.view_as(values)",
+        "values = values.view_as(values)",
         "pass",
         "test_gradients.py::test_a_copy_that_shares_its_rows_has_a_gradient_of_its_own",
     ),

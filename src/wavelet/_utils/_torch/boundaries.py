@@ -13,6 +13,7 @@ from torch.autograd.function import Function, _SingleLevelFunction
 from torch.nn.parallel import distributed
 from torch.utils import _pytree, checkpoint
 
+from wavelet._utils._torch.ambient import never_compiled
 from wavelet._utils._torch.patches import lend_attribute
 
 tree_flatten = _pytree.tree_flatten
@@ -37,6 +38,7 @@ class Interceptors(NamedTuple):
         script: Takes a scripted or traced callable, and its arguments.
         checkpoint: A generator that yields once, for the forward of a block with ``use_reentrant=False``. It takes a
             `StartCheckpoint`, the block, and its arguments.
+        new_data: Takes a tensor that is assigned to another's ``.data``, and returns the one to assign.
         ddp_output: Takes what DDP does to its module's output if it searches the graph, and that output.
     """
 
@@ -44,6 +46,7 @@ class Interceptors(NamedTuple):
     function: Callable[[Any, type, tuple[Any, ...], dict[str, Any]], Any]
     script: Callable[[Any, tuple[Any, ...], dict[str, Any]], Any]
     checkpoint: Callable[[StartCheckpoint, Any, tuple[Any, ...], dict[str, Any]], Iterator[None]]
+    new_data: Callable[[Any], Any]
     ddp_output: Callable[[Callable[[Any], Any], Any], Any]
 
     def install(self, stack: ExitStack) -> None:
@@ -53,6 +56,7 @@ class Interceptors(NamedTuple):
         for kind in torch._C.ScriptFunction, torch._C.ScriptMethod:
             self._intercept_scripts(stack, kind)
         self._intercept_checkpoints(stack)
+        self._intercept_assignments(stack)
         self._intercept_ddp(stack)
 
     def _intercept_functions(self, stack: ExitStack) -> None:
@@ -89,6 +93,16 @@ class Interceptors(NamedTuple):
             return self.checkpoint(partial(original, **options), function, args, kwargs)
 
         lend_attribute(stack, checkpoint, name, newer_generator if is_newer else generator)
+
+    def _intercept_assignments(self, stack: ExitStack) -> None:
+        """Torch asks only the target of ``target.data = value``, and would give it a wrapper's lack of memory."""
+        original = Tensor.__setattr__
+
+        @never_compiled(callees_too=True)
+        def set_attribute(tensor: Tensor, name: str, value: Any) -> None:
+            original(tensor, name, self.new_data(value) if name == "data" else value)
+
+        lend_attribute(stack, Tensor, "__setattr__", set_attribute)
 
     def _intercept_ddp(self, stack: ExitStack) -> None:
         original: Any = distributed.DistributedDataParallel._post_forward

@@ -15,6 +15,7 @@ from wavelet.tape import aging
 from wavelet.tape.call import OperatorCall
 from wavelet.tape.forward import ForwardPass, handles, here
 from wavelet.tape.kernels.products import multiply, multiply_rows
+from wavelet.tape.layer_count import LayerCount
 from wavelet.tape.learning import layer_of
 from wavelet.tape.parts import Packed
 from wavelet.tape.rows import LazyRows
@@ -24,37 +25,6 @@ from wavelet.tape.strides import CONTIGUOUS
 from wavelet.tape.tape import Tape
 from wavelet.tape.tensor import LazyTensor
 from wavelet.tape.tokens import RealTokens, token_dims
-
-
-class LayerCount:
-    """Counts one call of a layer that treats each token by itself, and learns whether its rows should wait.
-
-    Args:
-        call: The call, whose tape would repeat the layer in a replay.
-        layer: What identifies the layer across forwards.
-        num_tokens: The rows that the layer has in the plain loop.
-        work_per_token: Its multiplications for each row.
-    """
-
-    def __init__(self, call: OperatorCall, layer: Hashable, num_tokens: int, work_per_token: int) -> None:
-        self.forward, tape = call.forward, call.tape
-        self._layer, self._work_per_token = layer, work_per_token
-        self._on_tape = tape.multiplications
-        self.forward.savings.plain_multiplications += num_tokens * work_per_token
-        tape.plain_multiplications += num_tokens * work_per_token
-        tape.layers.append((self.forward, layer))
-
-    @property
-    def waits(self) -> bool:
-        """Whether the layer should wait until its rows are needed."""
-        return self._layer not in self.forward.experience.needing_all_rows
-
-    def add(self, num_rows: int, *, are_all: bool) -> None:
-        """Count some computed rows."""
-        self.forward.savings.multiplications += num_rows * self._work_per_token
-        self._on_tape[0] += num_rows * self._work_per_token
-        if are_all:
-            self.forward.experience.needing_all_rows.add(self._layer)
 
 
 class LinearStep:
@@ -109,7 +79,7 @@ def _layer(
         return None
     if (part := input_of_layer(call, input, layer := layer_of(weight))) is None:
         return None
-    count = LayerCount(call, layer, input.shape[:-1].numel(), weight.numel())
+    count = call.count_layer(layer, input.shape[:-1].numel(), weight.numel())
     step = LinearStep(count, transposes=transposes)
     call.hold(weight)  # before autograd saves a view of it, which would count as another user of its memory
     rows = call.rows(step, part.rows, weight, bias, waits=count.waits, role=step)
@@ -151,8 +121,7 @@ def begin_packing(
     """Return a lazy result of a layer that has only ordinary operands, or None."""
     if not here.may_pack or is_in_function() or not isinstance(weight, Tensor):
         return None
-    skip = forward.switches.skip
-    if not (weight.is_cpu if skip is None else skip) or layer_of(weight) in forward.paused:
+    if not (weight.is_cpu or forward.switches.skip) or layer_of(weight) in forward.paused:
         return None
     call = OperatorCall(func, args, kwargs, here.tape or Tape(forward))
     answer = call.answer(rules if call.is_usual or func not in RULES else ())

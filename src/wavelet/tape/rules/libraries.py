@@ -10,11 +10,12 @@ import torch
 from torch import Tensor
 
 from wavelet.tape.call import OperatorCall
+from wavelet.tape.layer_count import LayerCount
 from wavelet.tape.learning import layer_of
 from wavelet.tape.parts import Packed
 from wavelet.tape.rows import LazyRows
 from wavelet.tape.rulebook import library_rule
-from wavelet.tape.rules.layers import LayerCount, input_of_layer
+from wavelet.tape.rules.layers import input_of_layer
 from wavelet.tape.rules.operands import as_rows, packed_part
 from wavelet.tape.strides import CONTIGUOUS
 
@@ -66,7 +67,7 @@ def _quantized(call: OperatorCall, input: Tensor, weight: Tensor, multiply: Call
         return None
     rows = part.rows.get()
     result = multiply(rows.flatten(0, -2)).unflatten(0, rows.shape[:-1])
-    count = LayerCount(call, layer, input.shape[:-1].numel(), rows.size(-1) * result.size(-1))
+    count = call.count_layer(layer, input.shape[:-1].numel(), rows.size(-1) * result.size(-1))
     count.add(rows.shape[:-1].numel(), are_all=True)
     return part.with_rows(LazyRows(result), CONTIGUOUS)
 
@@ -81,7 +82,7 @@ def fused_head(call: OperatorCall, hidden: Tensor, weight: Tensor, bias: Any, la
         as_rows(item, _with_shape_of(part, item), broadcasts=False) if isinstance(item, Tensor) else item
         for item in (labels, *options)
     ]
-    count = LayerCount(call, layer_of(weight), len(hidden), weight.numel())
+    count = call.count_layer(layer_of(weight), len(hidden), weight.numel())
     head = _SharedCall(call.func, count)
     # All results wait for one call, and each is a selection from its results.
     joined = call.rows(head, part.rows, weight, bias, *per_token, waits=True)
