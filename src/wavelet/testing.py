@@ -16,7 +16,7 @@ def as_large_model() -> Iterator[None]:
 
     Use it to test your loss on a miniature of your model. Batches get up to four microbatches, and still run whole
     where splitting would change the gradient. It makes small models slower. It holds for all threads of this process,
-    so each rank must enter it by itself. An `Evaluator` then optimizes from its first batch on.
+    so each rank must enter it by itself.
 
     ```python
     with wavelet.testing.as_large_model(), wavelet.Wavelet(tiny_model, None, loss) as engine:
@@ -24,9 +24,9 @@ def as_large_model() -> Iterator[None]:
         print(engine.schedule)
     ```
     """
-    before = cost.MIN_WORK, cost.MAX_MICROBATCHES, cost.SHORT_EVALUATION
-    cost.MIN_WORK, cost.MAX_MICROBATCHES, cost.SHORT_EVALUATION = 0, 4, 0
+    before = cost.MIN_WORK, cost.MAX_MICROBATCHES
+    cost.MIN_WORK, cost.MAX_MICROBATCHES = 0, 4
     try:
         yield
     finally:
-        cost.MIN_WORK, cost.MAX_MICROBATCHES, cost.SHORT_EVALUATION = before
+        cost.MIN_WORK, cost.MAX_MICROBATCHES = before

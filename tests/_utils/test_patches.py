@@ -10,7 +10,8 @@ from torch import nn
 from torch.utils import checkpoint
 
 import wavelet
-import wavelet.tape.optimize  # which registers its patch
+import wavelet.integrations.launcher.first_call
+import wavelet.integrations.launcher.models  # these register their patches, and the tape's
 from tests.support.logs import Log
 from tests.support.texts import Text, next_token, texts
 from wavelet._utils._torch.collectives import noticing_collectives

@@ -11,10 +11,9 @@ from torch.utils.data import DataLoader
 from torchmetrics import AUROC, Accuracy, F1Score, MetricCollection
 
 import wavelet
-from tests.engine.evaluation.test_evaluator import convolutional, images
+from tests.engine.test_evaluator import convolutional, images
 from tests.exchange.ranks import command
 from tests.support.texts import WORDS, Text, pooled, texts
-from wavelet.integrations.evaluation import ToolEvaluations
 from wavelet.integrations.lightning import WaveletDDPStrategy, WaveletStrategy
 from wavelet.integrations.summary import SUMMARY
 from wavelet.testing import as_large_model
@@ -98,7 +97,6 @@ def compare(kind, method="validate", strategy=WaveletStrategy, **arguments):
 def test_each_loop_gains_and_counts_each_batch_once(kind, method):
     schedule = compare(kind, method)
     assert is_fast(schedule), schedule
-    assert schedule.audit.batch < 4, "the second pass needs no audit"
 
 
 @pytest.mark.parametrize("kind", [Texts, Images])
@@ -117,9 +115,8 @@ def test_the_launchers_patch_evaluates_that_way(capsys):
     wanted, trainer = make_trainer().validate(Texts()), make_trainer()
     with wavelet.patch():
         torch.testing.assert_close(trainer.validate(Texts()), wanted, rtol=1e-4, atol=1e-5)
-    assert is_fast(ToolEvaluations.of(trainer.strategy).last_schedule)
     SUMMARY.report()
-    assert "optimized 4 of 4 evaluation batches" in capsys.readouterr().err
+    assert "in evaluation:\n  Optimized forwards: 4\n" in capsys.readouterr().err
 
 
 def test_a_step_that_writes_a_file_does_so_once_and_in_inference_mode(tmp_path):
@@ -129,7 +126,7 @@ def test_a_step_that_writes_a_file_does_so_once_and_in_inference_mode(tmp_path):
                 print(len(self(batch)), torch.is_inference_mode_enabled(), file=file)
             return 0
 
-    assert "writes a file" in compare(Writes, "predict").reason
+    assert is_fast(compare(Writes, "predict"))
     assert (tmp_path / "sizes").read_text() == "12 True\n" * 16
 
 
@@ -158,9 +155,9 @@ class NeedsGradients(Texts):
         self.kept.append(self(batch).requires_grad)
 
 
-@pytest.mark.parametrize(("kind", "reason"), [(TakesIterator, "dataloader_iter"), (NeedsGradients, "gradients")])
-def test_a_step_that_cannot_be_repeated_runs_as_it_is(kind, reason):
-    assert reason in compare(kind, inference_mode=False).reason
+@pytest.mark.parametrize("kind", [TakesIterator, NeedsGradients])
+def test_a_step_that_takes_an_iterator_or_gradients_gains_too(kind):
+    assert is_fast(compare(kind, inference_mode=False))
 
 
 def test_a_step_edits_the_batches_that_its_loader_keeps():
@@ -177,7 +174,7 @@ def test_a_step_edits_the_batches_that_its_loader_keeps():
     assert is_fast(strategy.last_evaluation_schedule)
 
 
-def test_a_write_to_an_inference_tensor_names_its_remedy():
+def test_a_step_that_writes_to_an_inference_tensor_gains_too():
     class Adds(Texts):
         def on_validation_epoch_start(self):
             self.total = torch.zeros(WORDS)
@@ -186,10 +183,7 @@ def test_a_write_to_an_inference_tensor_names_its_remedy():
             self.total += self(batch).sum(0)
             self.kept.append(self.total.clone())
 
-    reason = compare(Adds).reason
-    assert "inference_mode=False" in reason
-    assert "raised" not in reason
-    assert is_fast(compare(Adds, inference_mode=False))
+    assert is_fast(compare(Adds))
 
 
 def test_the_summary_knows_of_an_evaluation_that_was_left_alone(capsys):

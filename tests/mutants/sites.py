@@ -19,7 +19,6 @@ DEFAULT_PATH = (
     "waves/weight_gradients.py",
     "engine/runner/**/*.py",
     "engine/synchronous/**/*.py",
-    "engine/evaluation/*.py",
     "engine/optimizers/optimizer_step.py",
 )
 _BASE_ERRORS = {"Refused"}

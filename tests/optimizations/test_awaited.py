@@ -1,6 +1,7 @@
 """A deferred layer uses the weights that it had when it was called, however they are replaced afterwards."""
 
 import copy
+from functools import partial
 
 import pytest
 import torch
@@ -72,7 +73,15 @@ def with_loaded_state(model, ids, other):
     return scores
 
 
+def with_own_scale(model, ids, other):
+    scale = torch.ones(WORDS)
+    scores = model(ids) * scale
+    scale.data.copy_(other["scale"])
+    return scores
+
+
 SWAPS = {
+    "copy to its own tensor": with_own_scale,
     "data": exchanging(by_assignment, "weight"),
     "data of a plain tensor": exchanging(by_assignment, "scale"),
     "copy": exchanging(by_copy, "weight"),
@@ -84,7 +93,6 @@ SWAPS = {
     "functional_call": lambda model, ids, other: functional_call(model, {"head.weight": other["weight"]}, ids),
 }
 KEEP_SKIPPING = {"data", "data of a plain tensor", "load_state_dict", "functional_call"}
-KEEP_SKIPPING_IN_EVALUATION = {*KEEP_SKIPPING, "copy to a plain tensor"}
 
 
 class Swapping:
@@ -114,16 +122,34 @@ def two_sides(swap):
 @pytest.mark.parametrize("swap", SWAPS)
 def test_in_evaluation(swap):
     model, function, plain, plain_function = two_sides(swap)
-    evaluator = wavelet.Evaluator(model.eval(), function)
-    for seed in range(4):
-        if seed == 2:
-            function.differ()
-            plain_function.differ()
-        with torch.no_grad():
-            torch.testing.assert_close(evaluator(texts(seed)), plain_function(plain, texts(seed)))
-        assert (evaluator.schedule.computed < 1) == (swap in KEEP_SKIPPING_IN_EVALUATION), evaluator.schedule
-        assert "padding" not in evaluator.schedule.reason
+    with wavelet.Evaluator(model.eval(), function) as evaluator:
+        for seed in range(4):
+            if seed == 2:
+                function.differ()
+                plain_function.differ()
+            with torch.no_grad():
+                torch.testing.assert_close(evaluator(texts(seed)), plain_function(plain, texts(seed)))
+    assert evaluator.schedule.computed < 1, evaluator.schedule
     torch.testing.assert_close((model.state_dict(), function.other), (plain.state_dict(), plain_function.other))
+
+
+@pytest.mark.filterwarnings("ignore::wavelet.ScheduleWarning", "ignore::wavelet.OptionWarning")
+@pytest.mark.parametrize("swap", ["copy to its own tensor", "swap_tensors"])
+def test_in_a_forward_without_gradients(swap):
+    def weighted_by(function, model, batch):
+        with torch.no_grad():
+            weight = function(model, batch)
+        return weight * F.cross_entropy(model(batch["ids"]).flatten(0, 1), batch["labels"].flatten())
+
+    model, function, plain, plain_function = two_sides(swap)
+    with wavelet.Wavelet(model, None, partial(weighted_by, function), microbatches=1, skip=True) as engine:
+        for seed in range(4):
+            if seed == 2:
+                function.differ()
+                plain_function.differ()
+            with torch.no_grad():
+                wanted = weighted_by(plain_function, plain, texts(seed))
+            assert engine.backward(texts(seed)).loss == pytest.approx(wanted.item(), rel=1e-5)
 
 
 @pytest.mark.parametrize("swap", [swap for swap in SWAPS if swap not in ("set", "swap_tensors")])

@@ -34,7 +34,7 @@ atexit.register(lambda: print(type(pickle.loads(pickle.dumps(Own()))) is Own))
 
 
 @pytest.mark.parametrize("target", [f"déjà{os.sep}train.py", "-m déjà.train", "-m déjà", "déjà", "train.pyc"])
-def test_a_script_finds_all_as_under_python_and_is_pointed_to_the_guide(tmp_path, target):
+def test_a_script_finds_all_as_under_python_and_is_told_that_it_has_no_model(tmp_path, target):
     (tmp_path / "déjà").mkdir()
     for name in ("train.py", "__main__.py"):
         (tmp_path / "déjà" / name).write_text(LOOKS_AROUND, "utf-8")
@@ -43,7 +43,7 @@ def test_a_script_finds_all_as_under_python_and_is_pointed_to_the_guide(tmp_path
     plain, launched = python(tmp_path, *words), python(tmp_path, *LAUNCHER, "--budget", "2GiB", *words)
     assert plain.stdout.endswith("True\n")
     assert (launched.returncode, launched.stdout) == (0, plain.stdout)
-    assert "docs/guide.md" in launched.stderr
+    assert "no model to optimize" in launched.stderr
 
 
 @pytest.mark.parametrize("own", ["wavelet.py", f"wavelet{os.sep}__init__.py"])
@@ -148,5 +148,5 @@ def test_a_trainer_with_a_spawned_worker_gains_and_ends_with_the_same_weights(tm
     plain, launched = python(tmp_path, "train.py"), python(tmp_path, *LAUNCHER, "train.py")
     assert launched.returncode == 0, launched.stderr
     assert json.loads(launched.stdout) == pytest.approx(json.loads(plain.stdout), abs=1e-5)
-    assert "Wavelet: optimized 3 of 3 training batches: skipping in 3" in launched.stderr
-    assert "guide" not in launched.stderr
+    assert "Wavelet, in training:\n  Optimized forwards: 3\n  Linear layers" in launched.stderr
+    assert "no model" not in launched.stderr

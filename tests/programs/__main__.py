@@ -1,8 +1,8 @@
 """Run many programs: ``python -m tests.programs FIRST_SEED END_SEED [FRONT_END ...]``.
 
 Each program runs through all front ends that are named. Without any, the programs take the four in turn. The name
-``evaluation`` runs them through `wavelet.Evaluator`, and ``launcher`` through an unedited Trainer or Lightning. The
-name ``optimize`` runs them in a plain loop with `wavelet.optimize`, and counts those that skip.
+``evaluation`` runs them through `wavelet.Evaluator`, and ``launcher`` through those four unedited, under
+`wavelet.patch`. The name ``optimize`` runs them in a plain loop with `wavelet.optimize`, and counts those that skip.
 """
 
 import gc

@@ -1,7 +1,6 @@
 """Evaluating a program's model with a function that returns further results, many of which read the padding."""
 
 import random
-import warnings
 from dataclasses import replace
 
 import torch
@@ -107,7 +106,6 @@ def _further_result(name, model, text, factor):
     if name in SWAPS:
         scores = SWAPS[name](model.vocabulary, (1 - 2 * factor) * model.vocabulary.weight, tokens)
         return F.cross_entropy(scores.flatten(0, 1), text["labels"].flatten(), reduction="sum")
-    # Rows that keep the shape of the tokens could hold made-up values where the labels are ignored.
     return torch.as_tensor(RESULTS[name](tokens, mask, factor)).flatten()[None]
 
 
@@ -117,12 +115,6 @@ def _batch_at(program, step, name):
     if name in HEADS and isinstance(text := batch["first"], dict):
         text["labels"] = text["labels"].masked_fill((text["attention_mask"] == 0).any(1, keepdim=True), -100)
     return batch
-
-
-def _without_arbitrary_values(results, batch, name):
-    if name not in HEADS or "further" not in results:
-        return results
-    return {**results, "further": results["further"][batch["first"]["attention_mask"].bool()]}
 
 
 class EvaluatedFunction:
@@ -157,22 +149,21 @@ def compare_evaluations(seed):
     appends = draw.random() < 0.3 and name not in HEADS
     grad_mode = draw.choice([torch.no_grad, torch.no_grad, torch.inference_mode])
 
-    plain, ours = (Training(program, may_have_far_state=True) for _ in range(2))
+    plain, ours = (Training(program) for _ in range(2))
     of_plain, of_ours = (EvaluatedFunction(side.loss, name, appends) for side in (plain, ours))
     plain.model.eval()
     tolerance = TOLERANCE_IN_16_BITS if program.has_16_bits else TOLERANCES[program.dtype]
     may_lack_labels = name in HEADS  # a mean over none is NaN
     schedules = []
-    with warnings.catch_warnings(), wavelet.Evaluator(ours.model.eval(), of_ours) as evaluator:
-        warnings.simplefilter("ignore", wavelet.ScheduleWarning)  # that a feature is withdrawn; the values must hold
+    with wavelet.Evaluator(ours.model.eval(), of_ours) as evaluator:
         for step in range(STEPS):
             for side in (plain, ours):
                 side.begin_events(step)
             of_plain.reads_padding = of_ours.reads_padding = step in reading_steps
             with grad_mode():
                 plain_batch, our_batch = (_batch_at(program, step, name) for _ in range(2))
-                plain_results = _without_arbitrary_values(of_plain(plain.model, plain_batch), plain_batch, name)
-                our_results = _without_arbitrary_values(evaluator(our_batch), our_batch, name)
+                plain_results = of_plain(plain.model, plain_batch)
+                our_results = evaluator(our_batch)
                 wanted = plain_results, of_plain.kept, plain.state(), plain_batch
                 found = our_results, of_ours.kept, ours.state(), our_batch
             where = f"{name}, read in {reading_steps}, at step {step} of {program}: {evaluator.schedule}"
@@ -182,6 +173,6 @@ def compare_evaluations(seed):
             torch.testing.assert_close(
                 ours.loss.state(), plain.loss.state(), rtol=tolerance, atol=2e-3, equal_nan=may_lack_labels, msg=where
             )
-            assert ours.far_state.read() == plain.far_state.read(), f"{ours.far_state} with {where}"
+            assert len(ours.loss.calls) == step + 1, where
             schedules.append(evaluator.schedule)
     return outcome_of(schedules)

@@ -14,8 +14,6 @@ import wavelet
 from wavelet.integrations.launcher.patch import ScriptPatch
 from wavelet.integrations.summary import SUMMARY
 
-from .signals import with_signal
-
 
 def _split(result):
     """Return the loss, and what a user would log beside it."""
@@ -183,23 +181,26 @@ def accelerate(side, options):
 
 
 def launched(tool, side, options):
-    """Train as a script that does not know of Wavelet. The patch is the launcher's, but takes all of the options.
-
-    The run gets a signal, which must change none of its results.
-    """
+    """Train as a script that does not know of Wavelet. With a budget, the patch takes all of the engine's options."""
     if options is None:
         return tool(side, None)
     try:
-        with ScriptPatch(options), with_signal(side):
-            return tool(side, options, is_launched=True)
+        if "budget" in options and tool in (trainer, lightning):
+            with ScriptPatch(options):
+                return tool(side, options, is_launched=True)
+        schedules = []
+        with wavelet.patch() as patch:
+            side.optimizer.register_step_post_hook(lambda *_: schedules.append(patch.last_schedule))
+            logs, _ = tool(side, None)
+        return logs, list(filter(None, schedules))
     finally:
         with contextlib.redirect_stderr(io.StringIO()):
             SUMMARY.report()  # which forgets the counts
 
 
 def launcher(side, options):
-    """Consecutive seeds take Lightning and the Trainer in turn."""
-    return launched(trainer if side.program.seed % 2 else lightning, side, options)
+    """Consecutive seeds take the four tools in turn."""
+    return launched(EDITED[front_end_of(side.program.seed)], side, options)
 
 
 EDITED = {function.__name__: function for function in (own_loop, trainer, lightning, accelerate)}

@@ -6,6 +6,8 @@ import random
 import torch
 from torch.nn import functional as F
 
+from tests.support.logs import Log
+
 from .models import CLASSES, POOLINGS, WORDS
 
 
@@ -105,13 +107,12 @@ class Loss:
         self.logged = None
         self.habits = habits
         self.num_calls = 0
+        self.calls = Log()  # which no engine undoes
         self.history = []
-        self.signals = []  # those that a handler has noted
         self.generator = random.Random(0)
         self.center = torch.zeros((), dtype=torch.float64)
         self.target = torch.zeros((), dtype=torch.float64)
         self.cached = set()
-        self.far_state = None  # see `far_states`
         self.countdowns = {}  # for each event that begins by itself, the calls before that
 
     def state(self):
@@ -138,7 +139,7 @@ class Loss:
             model.head.factor = model.vocabulary.factor = -0.5
 
     def __call__(self, model, batch):
-        assert len(self.signals) <= 1  # the step reaches the list, so Wavelet restores it
+        self.calls.append(None)
         for event, num_calls in list(self.countdowns.items()):
             self.countdowns[event] -= 1
             if num_calls == 0:
@@ -150,8 +151,6 @@ class Loss:
         with torch.autocast("cpu", torch.bfloat16, enabled=self.has_16_bits):
             result = self._under_events(model, batch)
         model.after_head(batch["classes"])
-        if self.far_state is not None:
-            self.far_state(batch["classes"].tolist())
         if not self.habits.intersection(SIDE_EFFECTS):
             return result
         result = result if isinstance(result, dict) else {"loss": result}

@@ -48,10 +48,15 @@ class Loop(Training):
 
     def may_be_refused_with(self, error):
         """Whether this step does one of the two things for which no replay can give torch's gradient."""
-        if "written through .data" in str(error):
-            return "memory bank" in self.loss.events  # which is overwritten between its layer and the backward
+        if is_write_before_backward(error, self.loss):
+            return True
         hooks_used_tokens = scale_the_gradient in self.changes.current[1:]
         return "a hook was added" in str(error) and hooks_used_tokens
+
+
+def is_write_before_backward(error, loss):
+    """Whether the error is due to a memory bank that is overwritten between its layer and the backward."""
+    return "written through .data" in str(error) and "memory bank" in loss.events
 
 
 def _vector(tensors):

@@ -9,7 +9,6 @@ import torch
 import wavelet
 
 from . import data, losses
-from .far_states import FarState
 from .models import Network
 
 STEPS = 7
@@ -99,8 +98,7 @@ class Program:
 class Training:
     """One side of the comparison."""
 
-    def __init__(self, program, *, may_have_far_state=False):
-        self.far_state = FarState(program.seed, STEPS, is_allowed=may_have_far_state)
+    def __init__(self, program):
         torch.manual_seed(program.seed)
         self.program = program
         self.model = Network(random.Random(-program.seed), program.kinds).to(program.dtype)
@@ -114,7 +112,6 @@ class Training:
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.05, momentum=0.5)
 
     def begin_events(self, step):
-        self.far_state.begin(step, self.loss)
         for event, first_step in self.program.events.items():
             if step == first_step:
                 self.loss.begin(event, self.model)

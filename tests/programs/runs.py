@@ -10,7 +10,7 @@ import wavelet
 
 from .evaluations import compare_evaluations
 from .front_ends import FRONT_ENDS
-from .optimized import compare_optimized
+from .optimized import compare_optimized, is_write_before_backward
 from .program import STEPS, TOLERANCE_IN_16_BITS, TOLERANCES, Program, Training, compare, outcome_of
 
 
@@ -26,8 +26,8 @@ class Update(NamedTuple):
 class RecordedTraining(Training):
     """It takes the weights of each update from the ``plain`` side, if there is one, so that rounding cannot add up."""
 
-    def __init__(self, program, plain=None, **options):
-        super().__init__(program, **options)
+    def __init__(self, program, plain=None):
+        super().__init__(program)
         self.plain, self.updates = plain, []
         self.num_batches = STEPS - STEPS % program.accumulate
         self.optimizer.register_step_post_hook(self._after_update)
@@ -70,16 +70,19 @@ def compare_through(front_end, seed):
     options = {name: value for name, value in program.options.items() if name != "clip_grad_norm"}
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # that a feature is withdrawn; the values must hold
-        plain = RecordedTraining(program, may_have_far_state=front_end == "launcher")
+        plain = RecordedTraining(program)
         wanted_logs, _ = train(plain, None)
-        wanted_far_state = plain.far_state.read()
-        ours = RecordedTraining(program, plain, may_have_far_state=front_end == "launcher")
+        ours = RecordedTraining(program, plain)
         try:
             logs, schedules = train(ours, options)
         except wavelet.BudgetError:
             return "refused"
+        except wavelet.LazyTensorError as error:
+            assert is_write_before_backward(error, ours.loss), f"{error} in {program}"
+            return "wrote before the backward"
 
-    assert ours.far_state.read() == wanted_far_state, f"{ours.far_state} in {program}"
+    if front_end == "launcher" and "budget" not in options:
+        assert len(ours.loss.calls) == len(plain.loss.calls), program
     tolerance = TOLERANCE_IN_16_BITS if program.has_16_bits else TOLERANCES[program.dtype]
     of_values = max(tolerance, 2e-3)  # the tools log in float32
     assert len(ours.updates) == ours.num_batches // program.accumulate

@@ -20,8 +20,8 @@ LAYERS = {
     "": "_utils devices exchange decisions model batch tape waves safety optimizations engine "
     "checkpoints jobs planning integrations tools",
     "safety": "state checks",
-    "optimizations": "shadows kernels microbatches skipping",
-    "engine": "optimizers common runner synchronous evaluation asynchronous",
+    "optimizations": "kernels microbatches skipping",
+    "engine": "optimizers common runner synchronous asynchronous",
     "tools": "report bench cli",
 }
 """The subpackages of each package from the bottom up. Each may import only those before it."""
@@ -30,7 +30,7 @@ APART = [
     {"integrations", "tools"},
     {"waves.schedules", "waves.memory", "waves.overlap"},
     {"optimizations.microbatches", "optimizations.skipping"},
-    {"engine.synchronous", "engine.evaluation", "engine.asynchronous"},
+    {"engine.synchronous", "engine.asynchronous"},
 ]
 """Packages that do not import each other at all."""
 ACROSS_PACKAGES = {
@@ -144,7 +144,7 @@ def test_microbatches_inside_modules_do_not_import_the_budget(trees):
 
 DEFAULT_PATH = (
     *(f"wavelet.{name}." for name in ("batch", "safety", "optimizations")),
-    *(f"wavelet.engine.{name}." for name in ("runner", "synchronous", "evaluation")),
+    *(f"wavelet.engine.{name}." for name in ("runner", "synchronous")),
     "wavelet.model.outputs",
 )
 
@@ -172,7 +172,7 @@ def test_no_object_of_the_default_path_sets_an_attribute_of_another(trees):
         if node.attr not in ("grad", "data", "cell_contents")  # the user's tensors and variables
     }
     owned = {"self.counts", "self.products", "self.setbacks", "setbacks", "_local", "_this_thread"}
-    just_made = {"arranged", "deferred", "lazy", "shadow"}
+    just_made = {"arranged", "deferred", "lazy"}
     assert owners == {"self", "ctx", *owned, *just_made}  # autograd's functions keep their state in ctx
 
 
@@ -220,7 +220,8 @@ def test_a_batch_on_one_rank_crosses_only_the_engine_and_its_own_layers(large_mo
             sys.setprofile(None)
     assert engine.schedule.name == "tick-tock"
     assert engine.schedule.computed < 1
-    assert crossed == {"engine", "optimizations", "safety", "waves", "batch", "model", "decisions", "devices", "_utils"}
+    layers = {"engine", "optimizations", "safety", "waves", "tape", "batch", "model", "decisions", "devices", "_utils"}
+    assert crossed == layers
 
 
 def test_no_two_classes_share_a_name(trees):

@@ -2,6 +2,7 @@
 
 import weakref
 
+from wavelet.tape.adoption import Adopter
 from wavelet.tape.forward import ModelState
 
 
@@ -9,5 +10,5 @@ def unpatch_torch():
     """Act as if all optimized models had been freed."""
     for finalizer in list(weakref.finalize._registry):
         owner, *_ = finalizer.peek() or [None]
-        if isinstance(owner, ModelState):
+        if isinstance(owner, ModelState | Adopter):
             finalizer()

@@ -134,7 +134,7 @@ def test_a_tiny_model_is_left_to_torch(monkeypatch):
         torch.manual_seed(0)
         results.append(run(prepare(model)))
     assert torch.equal(*results)
-    assert (wavelet.savings(model).forwards, wavelet.savings(model).small_forwards) == (0, 1)
+    assert (wavelet.savings(model).forwards, wavelet.savings(model).unoptimized.total()) == (0, 1)
 
 
 def test_with_all_switches_off_the_bits_are_torchs():

@@ -47,7 +47,7 @@ SECONDS_PER_TURN = 1.5
 """A turn has as many batches as the plain loop evaluates in this time, and at least one."""
 MAX_BATCHES_PER_TURN = 40
 FIRST_BATCHES = 3
-"""They are timed apart from the rounds, since they hold the first check and the first audit."""
+"""They are timed apart from the rounds, since they load the kernels and learn which layers need all rows."""
 RESULTS = Path(__file__).with_name("results.json")
 
 Batch = dict[str, Tensor]
@@ -147,8 +147,7 @@ def row_of(case: str, result: dict[str, Any]) -> list[str]:
         for system in (TUNED, SORTED, WAVELET)
     ]
     ours, plain = result["first_seconds"][WAVELET], result["first_seconds"][PLAIN]
-    starts = f"{2 * sum(ours[:2]) / sum(plain[:2]):.1f}", f"{ours[2] / plain[2]:.1f}"  # in plain batches
-    return [f"`{case}`", *speeds, *starts, f"{abs(loss[WAVELET] / loss[PLAIN] - 1):.0e}"]
+    return [f"`{case}`", *speeds, f"{sum(plain) / sum(ours):.2f}", f"{abs(loss[WAVELET] / loss[PLAIN] - 1):.0e}"]
 
 
 def main() -> None:
@@ -162,7 +161,7 @@ def main() -> None:
         harness.store_case(RESULTS, case, result)
         print(*row_of(case, result), result["schedule"], sep=" | ", file=sys.stderr, flush=True)
     results = harness.read_cases(RESULTS)
-    columns = "Job", TUNED, SORTED, WAVELET, "First two batches", "Third batch", "Difference of the losses"
+    columns = "Job", TUNED, SORTED, WAVELET, "In the first three batches", "Difference of the losses"
     print_markdown("Speed of evaluation", columns, [row_of(case, results[case]) for case in CASES if case in results])
 
 

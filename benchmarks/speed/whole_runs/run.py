@@ -56,7 +56,7 @@ def run_once(case: str, system: str, data: str) -> dict[str, Any]:
         if process.returncode:
             raise SystemExit(f"{process.stderr}\n{system} {script.name} has failed.")
         metrics = json.loads(Path(output, "metrics.json").read_text())
-    summary = [line for line in process.stderr.splitlines() if "Wavelet: optimized" in line or "ran plainly" in line]
+    summary = "".join(process.stderr.partition("Wavelet, in ")[1:]).splitlines()
     print(f"{system} {script.name}: {seconds:.0f} s, {metrics}", *summary, sep="\n", file=sys.stderr, flush=True)
     return {"seconds": seconds, "metrics": metrics, "summary": summary}
 

@@ -14,7 +14,7 @@ from typing import Any
 
 Handler = Callable[[int, FrameType | None], Any]
 SIGNAL_CORE: Any = vars(signal)["_signal"]
-"""The module to which ``signal.signal`` and ``signal.getsignal`` pass each call, however a script has imported them."""
+"""The module behind `signal`, whose functions take a tenth of the time since they make no enums."""
 _NUMBERS = sorted(map(int, signal.valid_signals()))
 
 
@@ -57,19 +57,12 @@ class WaitingHandlers:
         self._must_wait = False
         self.run()
 
-    def wait_again(self) -> None:
-        """Undo `end`."""
-        self._must_wait = True
-
     def _on_signal(self, handler: Handler, number: int, frame: FrameType | None) -> None:
         is_forked = os.getpid() != self._process  # such a process never gets to the end of the wait
         if self._must_wait and not is_forked:
-            self._postpone(handler, number, frame)
+            self._calls.append((handler, number))
         else:
             handler(number, frame)
-
-    def _postpone(self, handler: Handler, number: int, frame: FrameType | None) -> None:
-        self._calls.append((handler, number))
 
 
 @contextmanager

@@ -28,7 +28,6 @@ from wavelet._utils._torch import processor
 from wavelet.batch.arithmetic import Arithmetic
 from wavelet.batch.operator_counts import OperatorCounts
 from wavelet.batch.shapes import shapes_in
-from wavelet.decisions.purpose import TRAINING, Purpose
 from wavelet.devices import tensors_in
 
 MIN_WORK = 1.5e6
@@ -51,9 +50,6 @@ PER_BYTE = 800
 """The work of one thread while a byte is all-reduced on a slow link, of about 500 Mbit/s."""
 MAX_MICROBATCHES = 16
 """More would save little further memory or padding, while each adds its overhead."""
-SHORT_EVALUATION = 2
-"""The first batches of an evaluator, which run plainly. Its check and its audit cost up to ten batches, and more
-for a tiny model. An evaluation that ends this soon, such as Lightning's sanity check, would never win that back."""
 
 _THREADS_LIKE_MATRIX_UNIT = 8
 """The fewest threads that Apple's matrix unit counts as. It multiplies as fast as 16 EPYC cores with any number of
@@ -179,11 +175,9 @@ class Cost(NamedTuple):
         """Whether a second wave gains nothing even if it has another whole batch, which adds no operators."""
         return elements * self.per_element >= _SATURATING_BESIDE_ANOTHER * threads * self.operators
 
-    def pays_to_skip(self, elements: float, computed: float, threads: int, purpose: Purpose = TRAINING) -> bool:
+    def pays_to_skip(self, elements: float, computed: float, threads: int) -> bool:
         """Whether computing only the share ``computed`` of a whole batch saves more than skipping's host time."""
         host_work = _REWRITING * MIN_WORK * (self.operators + _AROUND_THE_FORWARD) * threads
-        if not purpose.has_gradient:  # the host takes as long as in training, but no backward gains
-            host_work *= 1 + _BACKWARD_WORK
         return (1 - computed) * elements * self.per_element >= host_work
 
     def overhead(self, threads: int, *, skips: bool = False) -> float:

@@ -24,10 +24,11 @@ from torch import Tensor
 from wavelet.batch import sharing
 from wavelet.batch.padding import FindSides, Side, is_readable_sequence, may_be_ids, may_be_mask
 from wavelet.batch.rows import fields_of
-from wavelet.decisions.purpose import TRAINING, Purpose
 from wavelet.devices.host import describes_samples, on_host, send
 
 MASK = "attention_mask"
+MIN_SHARED = 0.05
+"""The share of the real tokens that must repeat a prefix. Below it, verifying that costs more than sharing saves."""
 
 
 class Indexes(NamedTuple):
@@ -167,11 +168,9 @@ class Padding:
 
     Attributes:
         features: The batch's padded sequences of floats, each with the mask of its real positions.
-        min_shared: The share of the real tokens that must repeat a prefix for sharing to pay.
     """
 
-    def __init__(self, batch: Any, sides_of: FindSides, purpose: Purpose = TRAINING) -> None:
-        self.min_shared = purpose.min_shared
+    def __init__(self, batch: Any, sides_of: FindSides) -> None:
         self._padded_fields: list[tuple[Tensor, Tensor]] = []  # each with the mask of its real tokens
         self.features: list[tuple[Tensor, Tensor]] = []
         # For each padding id, and whether it pads on the left: whether that id occurs nowhere but in the padding.
@@ -269,7 +268,7 @@ class Padding:
         """
         if not self._ids:
             return None
-        layout = self.layout_of(self._ids[0], 0, min_shared=self.min_shared)
+        layout = self.layout_of(self._ids[0], 0, min_shared=MIN_SHARED)
         return layout if len(layout.shared) else None
 
     def _add(self, side: Side, fields: Mapping[str, Tensor]) -> None:

@@ -1,7 +1,7 @@
-"""Turns batches into updates or results, with one runner and three drivers.
+"""Turns batches into updates, with one runner and two drivers, and evaluates them.
 
-`runner` computes one batch and keeps it right. The drivers `synchronous` (the default), `asynchronous` and `evaluation`
-decide what happens between batches. The public classes and their options are defined here. Read `wavelet.py` first.
+`runner` computes one batch and keeps it right. The drivers `synchronous` (the default) and `asynchronous` decide what
+happens between batches. The public classes and their options are defined here. Read `wavelet.py` first.
 """
 
 from wavelet.engine.evaluator import Evaluator

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import Any, Generic, TypeVar
 
 import torch
 from torch import nn
 
 from wavelet.devices import move
-from wavelet.engine.common.options import Tuning
-from wavelet.engine.evaluation.runtime import EvaluationRuntime
-from wavelet.safety.state.user_code import UserCode
+from wavelet.engine.evaluation import FastEvaluation
+from wavelet.tape.savings import Savings
+from wavelet.tape.scopes import ModelScope
 from wavelet.waves.schedules import Schedule
 
 _Result = TypeVar("_Result")
@@ -27,14 +26,12 @@ class Evaluator(Generic[_Result]):
     predictions = [evaluator(batch).argmax(-1) for batch in loader]
     ```
 
-    Results equal the plain loop's up to rounding, with one exception: per-token outputs hold arbitrary values at
-    padding whose label is -100. Keep one evaluator for all epochs, since its first two batches run without
-    optimizations, and its third is checked and audited. Calls from several threads take turns.
+    The function is called once for each batch, and its results are the plain loop's up to rounding. Until `close`, the
+    model is also optimized where other code calls it, unless an engine is training it. Dropout keeps torch's masks.
 
     Args:
         model: Any module. It needs no trainable weight, and an open engine may be training it. Its mode is not changed.
-        function: Takes the model and a batch, and returns anything. Checks and audits also call it for parts of a
-            batch, and undo what those calls change.
+        function: Takes the model and a batch, and returns anything. Other models that it calls are optimized too.
 
     Raises:
         ValueError: The model is not a module, or the function is not callable.
@@ -45,18 +42,19 @@ class Evaluator(Generic[_Result]):
             raise ValueError(f"model is a {type(model).__name__}: it must be a torch.nn.Module.")
         if not callable(function):
             raise ValueError(f"function is a {type(function).__name__}: it must take the model and a batch.")
-        self._function = partial(function, model)
-        self._code = UserCode.of(function)
-        self._evaluation = EvaluationRuntime(model, Tuning.for_evaluation({}))
+        self._model, self._function = model, function
+        self._evaluation = FastEvaluation({})
+        self._scope: ModelScope | None = None
+        self._open()
 
     def __call__(self, batch: Any) -> _Result:
         """Move a batch to the model's device, as `Wavelet.step` does, and return the function's result for it."""
-        weight = self._evaluation.first_weight()
+        self._open()
+        weight = next(self._model.parameters(), None)
         if weight is not None and not weight.is_meta:
             batch = move(batch, weight.device)
-        with torch.no_grad():
-            result: _Result = self._evaluation.run(batch, self._function, self._code, partial(self._function, batch))
-        return result
+        with torch.no_grad(), self._evaluation.batch():
+            return self._function(self._model, batch)
 
     @property
     def schedule(self) -> Schedule:
@@ -64,11 +62,15 @@ class Evaluator(Generic[_Result]):
         return self._evaluation.schedule
 
     def close(self) -> None:
-        """Release the memory that is cached for the next batch. The evaluator can still be called afterwards."""
-        self._evaluation.release_memory()
+        """Stop optimizing the model, and release the memory that is kept for reuse. A further call opens it again."""
+        self._scope = None
+        self._evaluation.close()
 
     def __enter__(self) -> Evaluator[_Result]:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+    def _open(self) -> None:
+        self._scope = self._scope or ModelScope(self._model, self._evaluation.scope(Savings()))

@@ -18,6 +18,7 @@ from wavelet.engine.common.options import LossFunction
 from wavelet.engine.optimizers import Optimizers, together
 from wavelet.exchange import Alone
 from wavelet.model.loss import split_result
+from wavelet.tape.scopes import leave_alone, on_this_thread
 from wavelet.waves.memory.profile import Profile, Smaller
 from wavelet.waves.memory.request import block_names
 
@@ -68,7 +69,7 @@ def profile(
     names = block_names(model, blocks)
     batch = move(batch, None, copy=True)  # the loss function may modify the batch in place
     profiles: dict[int, Profile] = {}
-    with untouched(model):
+    with untouched(model), on_this_thread(leave_alone):
         for count in sorted(set(waves)):
             profiles[count] = profile_with(make, model, given, replicate, batch, count, profiles)
         smaller = _smaller(make, model, given, replicate, batch, profiles[min(profiles)].samples)

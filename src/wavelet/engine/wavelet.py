@@ -28,6 +28,7 @@ from wavelet.exchange import Alone, Choice, check_exchange
 from wavelet.exchange.factory import asks_only_for_overlap, choice_with_overlap
 from wavelet.exchange.tensor_parallel import is_tensor_parallel
 from wavelet.exchange.transport.fsdp import is_sharded
+from wavelet.tape.scopes import ModelScope, leave_alone, on_this_thread
 from wavelet.waves.schedules import Schedule
 
 if TYPE_CHECKING:
@@ -253,6 +254,7 @@ class Wavelet:
 
         self._given, self._make_runtime = (update, accumulate, waves), make_runtime
         self.runtime = make_runtime("synchronous" if update is None else update, accumulate, waves)
+        self._scope = ModelScope(model, leave_alone)  # neither the launcher nor an evaluator may change its training
 
     def step(self, batch: Any) -> Step:
         """Compute the gradient of ``batch``; after ``accumulate`` batches, clip it and update the weights.
@@ -265,7 +267,8 @@ class Wavelet:
             ValueError: The loss function returned no scalar that requires a gradient.
             NoProgressError: The engine has made no progress for ``timeout`` seconds.
         """
-        return self.runtime.step(batch)
+        with on_this_thread(leave_alone):
+            return self.runtime.step(batch)
 
     def backward(self, batch: Any, *, scale: float | Tensor = 1.0, sync: bool = True) -> Step:
         """Add the gradient of ``batch`` to ``.grad``, in place of ``loss(model, batch).backward()``.
@@ -281,7 +284,8 @@ class Wavelet:
         Raises:
             ValueError: The update rule is asynchronous.
         """
-        return self.runtime.backward(batch, scale if isinstance(scale, Tensor) else float(scale), sync=sync)
+        with on_this_thread(leave_alone):
+            return self.runtime.backward(batch, scale if isinstance(scale, Tensor) else float(scale), sync=sync)
 
     def step_many(self, batches: Iterable[Any]) -> list[Step]:
         """Do what `step` does for each of ``batches``, and overlap the batches that belong to one update.
@@ -293,7 +297,8 @@ class Wavelet:
         If a batch raises, the earlier batches still count, but Ctrl-C undoes all the overlapping batches. An iterator
         is read to its end before the first batch runs.
         """
-        return self.runtime.step_many(validation.listed_batches(batches))
+        with on_this_thread(leave_alone):
+            return self.runtime.step_many(validation.listed_batches(batches))
 
     def backward_many(
         self, batches: Iterable[Any], *, scale: float | Tensor | Sequence[float | Tensor] = 1.0, sync: bool = True
@@ -315,7 +320,8 @@ class Wavelet:
         if len(scales) != len(batches):
             raise ValueError(f"there are {len(batches)} batches, but {len(scales)} factors in scale: give one each.")
         scales = [factor if isinstance(factor, Tensor) else float(factor) for factor in scales]
-        return self.runtime.backward_many(batches, scales, sync=sync)
+        with on_this_thread(leave_alone):
+            return self.runtime.backward_many(batches, scales, sync=sync)
 
     @property
     def schedule(self) -> Schedule:
@@ -363,6 +369,7 @@ class Wavelet:
 
     def close(self) -> None:
         """Flush and end all threads. Closing twice is allowed."""
+        self._scope.close()
         self.runtime.close()
 
     def __enter__(self) -> Wavelet:
@@ -372,6 +379,7 @@ class Wavelet:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        self._scope.close()
         self.runtime.__exit__(kind, error, trace)
 
     def state_dict(self) -> dict[str, Any]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple
 
 import torch
@@ -18,7 +18,6 @@ from wavelet.devices import map_tensors, tensors_in
 from wavelet.engine import Wavelet
 from wavelet.engine.common.runtime import Runtime
 from wavelet.engine.common.step import FinishedStep, Step
-from wavelet.engine.runner.effects.guard import guard_of, once_for_each_batch
 from wavelet.exchange import AllReduce
 from wavelet.exchange.tensor_parallel import is_tensor_parallel
 from wavelet.integrations.recording import Recording
@@ -104,11 +103,9 @@ class ToolGradient:
         options: The keyword arguments of `wavelet.Wavelet`.
         stack: The stack that removes this object's hook from the optimizer when it closes.
         locate: A function that finds the user's own loss code, whose state the engine restores after its extra calls.
-        is_unedited: Whether the user's code was written without Wavelet in mind, so that no side effect may repeat.
 
     Attributes:
         is_forced: Whether the user has asked for microbatches even if the gradient check fails.
-        guard: The guard that keeps the side effects of unedited code from repeating, or None.
     """
 
     def __init__(
@@ -118,8 +115,6 @@ class ToolGradient:
         options: dict[str, Any],
         stack: ExitStack,
         locate: Callable[[], UserCode],
-        *,
-        is_unedited: bool = False,
     ) -> None:
         options = dict(options)
         if split := options.get("split"):
@@ -133,9 +128,6 @@ class ToolGradient:
         # Only budgets and strategies look at the optimizer. Without them it may be of any kind.
         needs_optimizer = not is_averaged or options.get("budget") or options.get("plan")
         loss = WrappedLoss(self._loss, locate)
-        if is_unedited:
-            loss = once_for_each_batch(loss)
-        self.guard = guard_of(loss)
         self.engine = Wavelet(model, optimizer if needs_optimizer else None, loss, **options)
         self.is_forced = options.get("microbatches") not in (None, "auto", 1)
         self._is_synchronized = False
@@ -182,8 +174,7 @@ class ToolGradient:
         ]
         self._calls = dict(enumerate(calls, start=self.engine.runtime.batch_number))
         try:
-            with self.guard.signals.deferring() if self.guard else nullcontext():
-                yield calls
+            yield calls
         finally:
             self._calls = {}
 

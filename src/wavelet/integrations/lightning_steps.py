@@ -19,7 +19,6 @@ from wavelet._utils.text.warnings import ScheduleWarning, warn
 from wavelet.devices.gradients import Gradients, add_, give_gradients, multiply_, take_gradients
 from wavelet.engine.common.runtime import Runtime
 from wavelet.engine.common.step import FinishedStep
-from wavelet.integrations.batch_edits import is_batch_read_by, noticing_edits
 from wavelet.integrations.gradient import ToolGradient, is_measuring
 from wavelet.integrations.recording import Recording, StaleState
 from wavelet.model.module_tree import ModuleTree
@@ -42,17 +41,10 @@ class LightningSteps:
     Args:
         is_overridden: Lightning's function that tells whether a module or callback overrides the named hook.
         stack: The caller closes this stack when training ends, which removes the hooks.
-        is_unedited: Whether the launcher has turned Wavelet on, so that the step's side effects must not repeat.
     """
 
     def __init__(
-        self,
-        module: Any,
-        options: dict[str, Any],
-        is_overridden: Callable[[str, Any], bool],
-        stack: ExitStack,
-        *,
-        is_unedited: bool = False,
+        self, module: Any, options: dict[str, Any], is_overridden: Callable[[str, Any], bool], stack: ExitStack
     ) -> None:
         trainer = module.trainer
 
@@ -60,11 +52,7 @@ class LightningSteps:
             return any(is_overridden(name, owner) for owner in (module, *trainer.callbacks))
 
         self._module = module
-        self._gradient = ToolGradient(
-            module, trainer.optimizers[0], options, stack, partial(user_code, module), is_unedited=is_unedited
-        )
-        is_batch_read = is_unedited and is_batch_read_by("on_train_batch_end", module)
-        self._guard_of_edits = self._gradient.guard if is_batch_read else None
+        self._gradient = ToolGradient(module, trainer.optimizers[0], options, stack, partial(user_code, module))
         self.engine = self._gradient.engine
         self._zeroing_reads_gradients = (
             is_overridden("optimizer_zero_grad", module)
@@ -101,7 +89,6 @@ class LightningSteps:
             with (
                 aside.during_step(counts=recording.is_whole, has_all_samples=recording.has_all_samples),
                 recording_logs(self._module, self.engine.runtime, recording),
-                noticing_edits(part, self._guard_of_edits) if self._guard_of_edits else nullcontext(),
             ):
                 return self._module.training_step(part, *args)
 

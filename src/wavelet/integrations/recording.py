@@ -123,10 +123,6 @@ class Recording:
         stand_ins = {name: partial(record, name, getattr(owner, name)) for name in names if hasattr(owner, name)}
         return replaced_attributes(owner, **stand_ins)
 
-    def arguments(self) -> list[Any]:
-        """Return the positional and the named arguments of each call so far."""
-        return [call.arguments for call in self._calls]
-
     def end_with(self, result: Any) -> None:
         """Record what the forward returns, so that `replay` returns it for the whole batch."""
         self._calls.append(_Call("result", lambda merged: merged, ([result], {}), Pending()))

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Hashable, Mapping
-from typing import TYPE_CHECKING, Any
+from collections.abc import Hashable
+from typing import TYPE_CHECKING
 
-from wavelet._utils.text.warnings import BudgetWarning, warn
-from wavelet.integrations.summary import NUMBER, SUMMARY, Activity, is_first_rank
+from wavelet.integrations.summary import NUMBER, SUMMARY, is_first_rank
 
 if TYPE_CHECKING:  # the launcher imports this file before the script imports torch
     from wavelet.waves.schedules import Schedule
@@ -23,12 +22,10 @@ class ScheduleLog:
     """Logs a line when the schedule is chosen or changes, and counts each batch for the launcher's summary.
 
     Attributes:
-        activity: Whether the batches count as training or as evaluation.
         last: The schedule of the last batch, or None before the first.
     """
 
-    def __init__(self, activity: Activity = "training") -> None:
-        self.activity: Activity = activity
+    def __init__(self) -> None:
         self.last: Schedule | None = None
         self._seen: set[Hashable] = set()
         self._logged: Hashable = None
@@ -38,7 +35,7 @@ class ScheduleLog:
         """Take note of the schedule that a batch has just run."""
         if schedule.name == "undecided":
             return
-        SUMMARY.count(self.activity, schedule)
+        SUMMARY.count(schedule)
         kind = _kind(schedule)
         if self.last is None or kind != _kind(self.last):
             self._num_batches_alike = 0
@@ -51,12 +48,6 @@ class ScheduleLog:
             self._seen.add(kind)
             self._logged = kind
             _log(schedule)
-
-    def note_obstacle(self, obstacle: str, options: Mapping[str, Any]) -> None:
-        """Note for the summary that an unedited script runs without Wavelet. Warn at once if that voids a budget."""
-        SUMMARY.note_obstacle(self.activity, obstacle)
-        if options.get("budget") and self.activity == "training":
-            warn(f"the budget does not hold, since Wavelet cannot run with {obstacle}.", BudgetWarning)
 
 
 def _kind(schedule: Schedule) -> Hashable:

@@ -21,9 +21,8 @@ from wavelet.engine import Wavelet
 from wavelet.engine.common.step import FinishedStep, Step
 from wavelet.integrations.asynchronous.lightning import AsynchronousLightningSteps
 from wavelet.integrations.ddp import DDP_DEFAULTS, Buffers, keeping, obstacle_in, with_timeout
-from wavelet.integrations.evaluation import OPTION, ToolEvaluations, split_option
+from wavelet.integrations.evaluation import OPTION, TrainerEvaluation
 from wavelet.integrations.lightning_cli import declare_options
-from wavelet.integrations.lightning_evaluation import evaluation_step
 from wavelet.integrations.lightning_steps import LightningSteps, has_users_method
 from wavelet.integrations.run import NAME, Run
 from wavelet.integrations.schedule_log import ScheduleLog
@@ -74,7 +73,8 @@ class _Mixin(Strategy):
     def _set_up_wavelet(self, options: dict[str, Any], *, is_unedited: bool = False) -> None:
         """The launcher calls this in place of the constructor, and afterwards removes the attributes that it adds."""
         self.engine = None
-        self._has_fast_evaluation, self._options = split_option(options)
+        self._evaluation = TrainerEvaluation(options)
+        self._options = self._evaluation.engine_options
         self._is_unedited = is_unedited
         self._run: Run | None = None
         self._steps: LightningSteps | AsynchronousLightningSteps | None = None
@@ -96,8 +96,7 @@ class _Mixin(Strategy):
     @property
     def last_evaluation_schedule(self) -> Schedule | None:
         """How the last evaluated batch ran. It is None before the first, and with ``fast_evaluation=False``."""
-        evaluations = ToolEvaluations.of(self)
-        return None if evaluations is None else evaluations.last_schedule
+        return self._evaluation.last_schedule
 
     def setup_optimizers(self, trainer: Any) -> None:
         """Set up the optimizers, and start the engine."""
@@ -106,7 +105,7 @@ class _Mixin(Strategy):
         self._seed = torch.initial_seed()
         super().setup_optimizers(trainer)
         if obstacle := self._obstacle() or self._start_run():
-            report_obstacle(obstacle, self._options, self._schedule_log, is_unedited=self._is_unedited)
+            report_obstacle(obstacle, self._options, is_unedited=self._is_unedited)
 
     def optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:
         """Return the optimizer's state, adding the seed from which the saved random state descends."""
@@ -146,15 +145,20 @@ class _Mixin(Strategy):
 
     def validation_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run the module's ``validation_step`` with skipping and the fast kernels."""
-        return evaluation_step(self, "validation", super().validation_step, *args, **kwargs)
+        return self._evaluation.run(super().validation_step, *args, **kwargs)
 
     def test_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run the module's ``test_step`` with skipping and the fast kernels."""
-        return evaluation_step(self, "test", super().test_step, *args, **kwargs)
+        return self._evaluation.run(super().test_step, *args, **kwargs)
 
     def predict_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run the module's ``predict_step`` with skipping and the fast kernels."""
-        return evaluation_step(self, "predict", super().predict_step, *args, **kwargs)
+        return self._evaluation.run(super().predict_step, *args, **kwargs)
+
+    def on_validation_end(self) -> None:
+        """End the evaluation, which the training may follow. Lightning ends the other kinds with `teardown`."""
+        self._evaluation.end()
+        super().on_validation_end()
 
     def backward(self, closure_loss: Tensor, *args: Any, **kwargs: Any) -> Any:
         """Run the backward, unless the waves of an asynchronous rule do."""
@@ -180,8 +184,7 @@ class _Mixin(Strategy):
     def teardown(self) -> None:
         """Close the engine, and tear the strategy down."""
         self._end()
-        if evaluations := ToolEvaluations.of(self):
-            evaluations.release_memory()
+        self._evaluation.end()
         super().teardown()
 
     def _is_strategys(self, name: str, value: Any) -> bool:
@@ -234,7 +237,7 @@ class _Mixin(Strategy):
         module = self.lightning_module
         with with_trainable_parameter(module):
             if rule_of(options) == "synchronous":
-                self._steps = LightningSteps(module, options, self._is_overridden, stack, is_unedited=self._is_unedited)
+                self._steps = LightningSteps(module, options, self._is_overridden, stack)
             else:
                 self._steps = AsynchronousLightningSteps(module, options, self._is_overridden)
         self.engine = self._steps.engine

@@ -1,7 +1,4 @@
-"""The summary that the launcher prints at exit: how many batches were optimized and how, or why none was.
-
-It makes no claim about speed.
-"""
+"""The summary that the launcher prints at exit: what was saved, and why not more. It makes no claim about speed."""
 
 from __future__ import annotations
 
@@ -9,34 +6,32 @@ import atexit
 import os
 import re
 import sys
+import textwrap
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # the launcher imports this file before the script imports torch
+    from wavelet.tape.savings import Savings
     from wavelet.waves.schedules import Schedule
-
-Activity = Literal["training", "evaluation"]
 
 NUMBER = re.compile(r"\d[\d.,]*(e[+-]?\d+)?")
 """Reasons that differ only in their numbers count as one."""
 _MAX_REASONS = 2
-"""How many reasons and obstacles an activity prints, so that the summary stays a few lines long."""
+"""How many reasons of an engine are printed, so that the summary stays a few lines long."""
 _RANK_VARIABLES = ("RANK", "LOCAL_RANK", "NODE_RANK")
 """The environment variables in which torchrun and Lightning give the rank. At exit the process group may be gone."""
-_NO_TRAINER = (
-    "Wavelet: no Trainer of transformers or Lightning has finished a batch in this process, so none was optimized.",
-    "  A training loop of your own needs a few edits, which the guide shows: docs/guide.md in Wavelet's repository.",
+_NO_MODEL = (
+    "Wavelet: the launcher has found no model to optimize in this process. It leaves compiled code alone, and models "
+    "for which the script calls Wavelet itself."
 )
-_ONLY_EVALUATED = "Wavelet: fast evaluation is turned off and no batch was trained, so none was optimized."
 
 
-class _Tally:
-    """The batches of one activity."""
+class _EngineBatches:
+    """The batches that a trainer has given to an engine, as it does under a budget."""
 
     def __init__(self) -> None:
-        self.obstacles: list[str] = []
         self._num_optimized = 0
         self._optimizations: Counter[str] = Counter()
         self._reasons: Counter[str] = Counter()  # why batches ran plainly, with the numbers removed
@@ -53,30 +48,29 @@ class _Tally:
             self._reasons[reason] += 1
             self._wordings[reason] = reworded_for_user(schedule.reason) or "no optimization found anything to do"
 
-    def lines(self, activity: Activity) -> Iterator[str]:
+    def lines(self) -> Iterator[str]:
         if num_batches := self._num_optimized + self._reasons.total():
             used = ", ".join(f"{name} in {count:,}" for name, count in self._optimizations.most_common())
-            counted = f"Wavelet: optimized {self._num_optimized:,} of {num_batches:,} {activity} batches"
+            counted = f"Wavelet: optimized {self._num_optimized:,} of {num_batches:,} training batches"
             yield f"{counted}: {used}." if used else f"{counted}."
         reasons = self._reasons.most_common()
         for reason, count in reasons[:_MAX_REASONS]:
             yield f"  {count:,} ran plainly: {self._wordings[reason]}."
         if num_others := sum(count for _, count in reasons[_MAX_REASONS:]):
             yield f"  {num_others:,} ran plainly for other reasons."
-        for obstacle in self.obstacles[:_MAX_REASONS]:
-            yield f"Wavelet: {activity} ran as the script has it, since Wavelet cannot run with {obstacle}."
 
 
 class ExitSummary:
-    """Counts what every `ScheduleLog` of the process is told while a launcher's patch is in force."""
+    """Collects the counts of the process while a launcher's patch is in force."""
 
     def __init__(self) -> None:
-        self._tallies: dict[Activity, _Tally] = defaultdict(_Tally)
+        self._batches = _EngineBatches()
+        self._watched: dict[str, list[Savings]] = defaultdict(list)  # by activity; these counts still grow
+        self._evaluated: Savings | None = None  # the sum of the batches that trainers have evaluated
         self._num_patches = 0
         self._process: int | None = None  # the id of the process that reports, unlike its forks
         self._is_first_rank = True
         self._has_failed = False
-        self._has_left_evaluation_alone = False
 
     @contextmanager
     def counting(self) -> Iterator[None]:
@@ -90,40 +84,46 @@ class ExitSummary:
         finally:
             self._num_patches -= 1
 
-    def count(self, activity: Activity, schedule: Schedule) -> None:
-        """Count a batch that has run."""
+    def watch(self, *, training: Savings, evaluation: Savings) -> None:
+        """Report these counts as they will be at the end."""
+        self._is_first_rank = is_first_rank()
+        self._watched["training"].append(training)
+        self._watched["evaluation"].append(evaluation)
+
+    def add_evaluation(self, savings: Savings) -> None:
+        """Count a batch that a trainer has evaluated with Wavelet."""
+        if self._num_patches:
+            self._evaluated = savings if self._evaluated is None else self._evaluated + savings
+
+    def count(self, schedule: Schedule) -> None:
+        """Count a batch that a trainer's engine has run."""
         if self._num_patches:
             self._is_first_rank = is_first_rank()
-            self._tallies[activity].count(schedule)
-
-    def note_obstacle(self, activity: Activity, obstacle: str) -> None:
-        """Note why a trainer has run without Wavelet, as a phrase that can follow "Wavelet cannot run with"."""
-        if self._num_patches and obstacle not in self._tallies[activity].obstacles:
-            self._is_first_rank = is_first_rank()
-            self._tallies[activity].obstacles.append(obstacle)
-
-    def note_evaluation_left_alone(self) -> None:
-        """Note that a trainer evaluates a batch while fast evaluation is turned off."""
-        if self._num_patches:
-            self._is_first_rank = is_first_rank()
-            self._has_left_evaluation_alone = True
+            self._batches.count(schedule)
 
     def note_failure(self) -> None:
-        """Note that the script has ended with an error, and so may not have reached its trainer."""
+        """Note that the script has ended with an error, and so may not have reached its model."""
         self._has_failed = True
 
     def report(self) -> None:
         """Print the summary to standard error on the first rank, and start counting anew."""
-        tallies, self._tallies = self._tallies, defaultdict(_Tally)
-        activities: tuple[Activity, ...] = ("training", "evaluation")
-        lines = [line for activity in activities for line in tallies[activity].lines(activity)]
+        lines = list(self._lines())
+        self._batches, self._watched, self._evaluated = _EngineBatches(), defaultdict(list), None
         if not lines and self._num_patches and not self._has_failed and not _is_worker():
-            lines = [_ONLY_EVALUATED] if self._has_left_evaluation_alone else list(_NO_TRAINER)
-        self._has_left_evaluation_alone = False
+            lines = [_NO_MODEL]
         has_other_rank = any(os.environ.get(name, "0") not in ("0", "-1") for name in _RANK_VARIABLES)
-        if lines and self._process == os.getpid() and self._is_first_rank and not has_other_rank and sys.stderr:
+        is_main = self._process == os.getpid() and self._is_first_rank and not has_other_rank
+        if lines and is_main and sys.stderr:
             with suppress(OSError, ValueError):  # the script may have closed the stream
                 print(*lines, sep="\n", file=sys.stderr)
+
+    def _lines(self) -> Iterator[str]:
+        yield from self._batches.lines()
+        evaluations = [*self._watched["evaluation"], *filter(None, [self._evaluated])]
+        for activity, counts in ("training", self._watched["training"]), ("evaluation", evaluations):
+            if any(savings.forwards or savings.unoptimized for savings in counts):
+                yield f"Wavelet, in {activity}:"
+                yield textwrap.indent(str(sum(counts[1:], counts[0])), "  ")
 
 
 SUMMARY = ExitSummary()

@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 from wavelet._utils._torch.collectives import has_other_ranks
 from wavelet.engine import Wavelet
 from wavelet.engine.asynchronous.runtime import ReplicaRuntime
-from wavelet.integrations.schedule_log import ScheduleLog
+from wavelet.integrations.launcher.wrapping import warn_of_budget
 
 
 def check_options(options: Mapping[str, Any], told: Mapping[str, str], own: Collection[str] = ()) -> dict[str, Any]:
@@ -73,11 +73,12 @@ def stand_aside(options: Mapping[str, Any], obstacle: str) -> None:
     warnings.warn(f"Wavelet cannot run the backward with {obstacle}, so training runs without it.", stacklevel=3)
 
 
-def report_obstacle(obstacle: str, options: Mapping[str, Any], log: ScheduleLog, *, is_unedited: bool) -> None:
+def report_obstacle(obstacle: str, options: Mapping[str, Any], *, is_unedited: bool) -> None:
     """Say that a trainer runs without an engine. That is never an error in a script that the launcher has patched."""
-    if not is_unedited:
+    if is_unedited:
+        warn_of_budget(obstacle)
+    else:
         stand_aside(options, obstacle)
-    log.note_obstacle(obstacle, options)
 
 
 def failure_to_start(error: Exception) -> str:

@@ -124,14 +124,7 @@ class TrainerSteps:
         self, trainer: Any, optimizer: Optimizer, options: dict[str, Any], buffers: Buffers, stack: ExitStack
     ) -> None:
         self._trainer = trainer
-        self._gradient = ToolGradient(
-            trainer.model,
-            optimizer,
-            _defaults(trainer, options),
-            stack,
-            self._user_code,
-            is_unedited=trainer._is_unedited,
-        )
+        self._gradient = ToolGradient(trainer.model, optimizer, _defaults(trainer, options), stack, self._user_code)
         self.engine, self._buffers = self._gradient.engine, buffers
         self._plain_step, self._plain_loss = trainer.training_step, trainer.compute_loss
         self._plain_backward = trainer.accelerator.backward
@@ -253,7 +246,7 @@ class TrainerSteps:
         )
         for computed in results[:-1]:  # the caller notes the last one
             assert computed.step.schedule is not None
-            SUMMARY.count("training", computed.step.schedule)
+            SUMMARY.count(computed.step.schedule)
         losses = []
         for batch, computed in zip(batches, results, strict=True):
             trl.merge_metrics(self._trainer, computed.recordings, batch.metrics)

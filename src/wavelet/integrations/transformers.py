@@ -14,13 +14,12 @@ from torch.optim import Optimizer
 from wavelet._utils.attributes import replaced_attributes
 from wavelet.engine import Wavelet
 from wavelet.integrations.ddp import Buffers, keeping, obstacle_in, with_timeout
-from wavelet.integrations.evaluation import OPTION, ToolEvaluations, split_option
+from wavelet.integrations.evaluation import OPTION, TrainerEvaluation
 from wavelet.integrations.extras import needing
-from wavelet.integrations.launcher.trainers import trainer_wrappers
+from wavelet.integrations.launcher.trainers import evaluation_wrappers, training_wrapper
 from wavelet.integrations.launcher.wrapping import FrameworkPatch
 from wavelet.integrations.run import Run
 from wavelet.integrations.schedule_log import ScheduleLog
-from wavelet.integrations.summary import SUMMARY
 from wavelet.integrations.tools import (
     check_options,
     failure_to_start,
@@ -37,7 +36,6 @@ with needing(__name__, "wavelet-train[transformers]"):
     from transformers import Trainer
 
     from wavelet.integrations.asynchronous.transformers import AsynchronousTrainerSteps
-    from wavelet.integrations.trainer_evaluation import prediction_step
     from wavelet.integrations.trainer_steps import TrainerSteps
 
 _TOLD = {
@@ -81,7 +79,8 @@ class WaveletMixin:
         """A patch calls this in place of the constructor, and afterwards removes the attributes that it adds."""
         self._is_unedited = is_unedited
         self.engine = None
-        self._has_fast_evaluation, self._wavelet_options = split_option(options)
+        self._wavelet_evaluation = TrainerEvaluation(options)
+        self._wavelet_options = self._wavelet_evaluation.engine_options
         self._wavelet_run: Run | None = None
         self._asynchronous: AsynchronousTrainerSteps | None = None
         self._has_loss_weight = type(self).loss_weight is not WaveletMixin.loss_weight
@@ -95,8 +94,7 @@ class WaveletMixin:
     @property
     def last_evaluation_schedule(self) -> Schedule | None:
         """How the last evaluated batch ran. It is None before the first, and with ``fast_evaluation=False``."""
-        evaluations = ToolEvaluations.of(self)
-        return None if evaluations is None else evaluations.last_schedule
+        return self._wavelet_evaluation.last_schedule
 
     def train(self, *args: Any, **kwargs: Any) -> Any:
         """Train as the Trainer does. The engine starts as soon as there is an optimizer."""
@@ -159,7 +157,7 @@ class WaveletMixin:
         return output
 
     def _stand_aside(self, obstacle: str) -> None:
-        report_obstacle(obstacle, self._wavelet_options, self._schedule_log, is_unedited=self._is_unedited)
+        report_obstacle(obstacle, self._wavelet_options, is_unedited=self._is_unedited)
 
     def _follow_optimizer(self) -> None:
         """Start an engine for the Trainer's optimizer, unless there is no optimizer or it has an engine already."""
@@ -190,20 +188,16 @@ class WaveletMixin:
         """Evaluate or predict as the Trainer does."""
         return self._evaluate_with_wavelet(partial(super().evaluation_loop, *args, **kwargs))  # type: ignore[misc]
 
-    def _evaluate_with_wavelet(self, plain_call: Callable[[], Any], _schedule_log: ScheduleLog | None = None) -> Any:
+    def _evaluate_with_wavelet(self, plain_call: Callable[[], Any]) -> Any:
         try:
             return plain_call()
         finally:
-            if evaluations := ToolEvaluations.of(self):
-                evaluations.release_memory()
+            self._wavelet_evaluation.end()
 
     def prediction_step(self, model: nn.Module, inputs: Any, *args: Any, **kwargs: Any) -> Any:
         """Evaluate a batch with skipping and the fast kernels."""
         plain_step = super().prediction_step  # type: ignore[misc]
-        if not self._has_fast_evaluation:
-            SUMMARY.note_evaluation_left_alone()
-            return plain_step(model, inputs, *args, **kwargs)
-        return prediction_step(self, plain_step, model, inputs, *args, **kwargs)
+        return self._wavelet_evaluation.run(plain_step, model, inputs, *args, **kwargs)
 
     def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
         """Log as the Trainer does. Under an asynchronous rule the gradient norm comes from the waves."""
@@ -252,11 +246,7 @@ class WaveletTrainer(WaveletMixin, Trainer):
 
 
 class TrainerPatch(FrameworkPatch):
-    """What `patch_trainers` returns. The end of a ``with`` block calls `undo`.
-
-    This is the launcher's patch for the Trainer alone. Since the program asks for Wavelet itself, an unsupported setup
-    gives a warning or an error, and the side effects of a step are not guarded against repetition.
-    """
+    """What `patch_trainers` returns. The end of a ``with`` block calls `undo`."""
 
 
 def patch_trainers(**options: Any) -> TrainerPatch:
@@ -271,7 +261,8 @@ def patch_trainers(**options: Any) -> TrainerPatch:
     Raises:
         ValueError: An option is unknown, or belongs in the Trainer's arguments.
     """
-    return TrainerPatch(trainer_wrappers(WaveletMixin), check_options(options, _TOLD, [OPTION]), is_unedited=False)
+    wrappers = [training_wrapper(WaveletMixin), *evaluation_wrappers(WaveletMixin)]
+    return TrainerPatch(wrappers, check_options(options, _TOLD, [OPTION]), is_unedited=False)
 
 
 def _obstacle(trainer: Any) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
@@ -12,14 +13,12 @@ import torch
 from torch import Tensor, nn
 
 from wavelet._utils.text.tables import significant
-from wavelet.engine.common.options import Tuning
-from wavelet.engine.evaluation.runtime import EvaluationRuntime
+from wavelet.engine.evaluation import FastEvaluation
 from wavelet.jobs.confusions import ConfusionMatrix
 from wavelet.jobs.constant_guess import ConstantGuess
 from wavelet.jobs.job import Job, evaluate
 from wavelet.jobs.pretrained import PretrainedJob, evaluate_tokens
 from wavelet.jobs.target_scale import TargetScale
-from wavelet.safety.state.user_code import UserCode
 
 _Function = Callable[[nn.Module, Any], Any]
 
@@ -56,7 +55,7 @@ class Metrics(NamedTuple):
 
 
 class Validator:
-    """Validates a job's model, and keeps its evaluators from one epoch to the next.
+    """Validates a job's model.
 
     Args:
         job: The job, whose model may go on training between two validations.
@@ -64,32 +63,26 @@ class Validator:
     """
 
     def __init__(self, job: Job, options: Mapping[str, Any] | None) -> None:
-        def optimized(function: _Function) -> _Function:
-            if options is None:
-                return function
-            evaluation = EvaluationRuntime(job.model, Tuning.for_evaluation(options))
-            # The runtime runs `run_batch` with skipping where it can. `code` identifies the user's function, and the
-            # last argument of `run` evaluates the batch without Wavelet.
-            run_batch, code = partial(function, job.model), UserCode.of(function)
-            return lambda _, batch: evaluation.run(batch, run_batch, code, partial(run_batch, batch))
-
-        self._job = job
-        self._loss = optimized(job.loss)
-        self._metric = None if job.metric is None else optimized(job.metric)
-        self._classify = optimized(loss_and_predictions)
+        self._job, self._options = job, options
 
     def metrics(self, batches: Iterable[Any]) -> Metrics:
         """Compute the metrics in one pass over the validation batches."""
+        if self._options is None:
+            return self._metrics(batches)
+        with closing(FastEvaluation(self._options)) as evaluation, evaluation.batch():
+            return self._metrics(batches)
+
+    def _metrics(self, batches: Iterable[Any]) -> Metrics:
         job = self._job
         model, autocast = job.model, job.autocast
         if isinstance(job, PretrainedJob):
             if job.classes:
-                return classifier_metrics(model, partial(self._classify, model), batches, job.classes, autocast)
+                return classifier_metrics(model, partial(loss_and_predictions, model), batches, job.classes, autocast)
             if job.task == "regression":
-                return regression_metrics(model, self._loss, batches, autocast, job.target_scale)
+                return regression_metrics(model, job.loss, batches, autocast, job.target_scale)
             if job.task == "lm":
-                return language_metrics(model, self._loss, batches, autocast)
-        return Metrics(*replace(job, loss=self._loss, metric=self._metric, validation=batches).evaluate())
+                return language_metrics(model, job.loss, batches, autocast)
+        return Metrics(*replace(job, validation=batches).evaluate())
 
 
 def classifier_metrics(

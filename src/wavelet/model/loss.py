@@ -4,19 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
-import torch
 from torch import Tensor
 
 from wavelet._utils._torch.autograd import ActivationDropped, saved
 from wavelet.devices import map_inside
-
-
-class WithoutLoss(NamedTuple):
-    """What an evaluation returns in the place of a loss: only the ``outputs`` that an audit compares."""
-
-    outputs: Mapping[str, Any]
 
 
 def num_targets(loss: Tensor, *, scaled: bool = True, waits: bool = False) -> float | None:
@@ -63,8 +56,6 @@ def split_result(result: object) -> tuple[Tensor, float | None, Mapping[str, Any
     Raises:
         ValueError: There is no scalar loss that requires a gradient, or the weight is not a finite number >= 0.
     """
-    if type(result) is WithoutLoss:
-        return torch.zeros((), device="cpu"), None, result.outputs
     outputs: dict[str, Any] = {}
     weight = None
     if isinstance(result, Mapping):

@@ -1,5 +1,5 @@
 """The mechanisms that make one batch faster or smaller: `skipping`, `microbatches` and `kernels`.
 
-`shadows` keeps skipping right in an evaluation, and `engine.runner` chooses among the mechanisms. Skipping and the
-kernels form the *fast path*, and record what they have done in one ledger. Read `ledger.py` first.
+`engine.runner` chooses among the mechanisms. Skipping and the kernels form the *fast path*, and record what they have
+done in one ledger. Read `ledger.py` first.
 """

@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import KW_ONLY, dataclass, field, replace
-from typing import Any
 
 from torch import Tensor, nn
 
-from wavelet.batch.layouts import Layout
-from wavelet.decisions.purpose import TRAINING, Purpose
 from wavelet.decisions.refusal import Code, Feature, Refusal, Refused
 from wavelet.devices.host import Alarms
 from wavelet.optimizations.awaited import AwaitedTensors
-from wavelet.optimizations.shadows.ignored import IgnoredPositions
-from wavelet.optimizations.shadows.mode import Shadows
 from wavelet.optimizations.uncounted_writes import UncountedWrites
 from wavelet.safety.checks.stand_ins import StandIns
 
@@ -94,8 +89,6 @@ class Ledger:
         is_in_our_layout: Whether the running operator has images that Wavelet has made channels-last.
         uncounted_writes: Watches the activations that kernels rely on for writes that autograd does not count.
         awaited: The tensors that deferred operators read, which must run before those change.
-        has_made_up_values: Whether any tensor has had values at skipped tokens, unlike one that has stayed packed.
-        shadows: Follow the made-up values of an evaluation that skips tokens; otherwise None.
         failure: The reason why the result cannot be used, or None. Its feature is the part to do without.
         alarms: Failure flags held in tensors. Flags on a GPU count once they are read, before the last `verify`.
     """
@@ -107,9 +100,6 @@ class Ledger:
     is_bounded: bool = False
     is_lenient: bool = False
     has_dropout: bool = True
-    purpose: Purpose = TRAINING
-    shadows: Shadows | None = None
-    has_made_up_values: bool = False
     is_measuring: bool = False
     used: set[Feature] = field(default_factory=set)
     declined: dict[Feature, Refusal] = field(default_factory=dict)
@@ -169,31 +159,6 @@ class Ledger:
             yield
         finally:
             self.products = before
-
-    def start_shadows(self, ignored: IgnoredPositions) -> Shadows:
-        """Return the mode that must surround an evaluation's forward.
-
-        ``ignored`` finds the positions that the batch's labels mark as ignored. An audit's run only asks the shadows
-        which entries of its results are arbitrary. The comparison with the plain loop finds its reads.
-        """
-        self.shadows = Shadows(ignored, self.note_read if self.stand_ins is None else lambda _padding: None)
-        return self.shadows
-
-    def note_made_up(self, dense: Tensor, layout: Layout) -> None:
-        """Record a tensor of shape (samples, tokens, ...) that has made-up values at its skipped tokens."""
-        self.has_made_up_values = True
-        if self.shadows is not None:
-            self.shadows.add(dense, layout)
-
-    def has_shadows(self, arguments: Sequence[Any]) -> bool:
-        """Whether a call must be left to torch's operators, since a kernel would give its result no shadow."""
-        return self.shadows is not None and self.shadows.has_any(arguments)
-
-    def verify_surviving_tensors(self) -> None:
-        """After an evaluation's forward, record a failure if any of its results holds made-up values."""
-        shadows, self.shadows = self.shadows, None
-        if shadows is not None:
-            shadows.verify_survivors()
 
     def note_measured(self) -> None:
         """Record that a budget measures the forwards."""

@@ -50,7 +50,7 @@ class CheckpointedBlock:
         self._may_pack = here.may_pack
         with without_mode():
             calls = here.calls.examined() if self._forward is not None and self._may_pack else None
-        self._state = {"is_idle": here.is_idle, "calls": calls}
+        self._state = {"is_idle": here.is_idle, "calls": calls, "scope": here.scope}
         self._twins: dict[Cell, LazyTensor] | None = None
 
     @contextmanager

@@ -16,7 +16,7 @@ class LazyTensorError(RuntimeError):
 
     def __str__(self) -> str:
         cause, switch = self.args
-        return f"Wavelet cannot give torch's result, because {cause}. Pass {switch} to wavelet.optimize."
+        return f"Wavelet cannot give torch's result, because {cause}. Call wavelet.optimize(model, {switch})."
 
 
 class AuditError(RuntimeError):

@@ -22,14 +22,14 @@ _HANDLERS: dict[Any, list[Callable[..., Any]]] = {}
 class Switches:
     """The options of `wavelet.optimize`, which documents them."""
 
-    skip: bool | None
-    fast_dropout: bool
-    chunk_loss: bool
-    channels_last: bool
-    fast_attention: bool
-    fast_products: bool
-    fast_convolutions: bool
-    audit: int | None
+    skip: bool | None = None
+    fast_dropout: bool = True
+    chunk_loss: bool = True
+    channels_last: bool = True
+    fast_attention: bool = True
+    fast_products: bool = True
+    fast_convolutions: bool = True
+    audit: int | None = None
 
 
 class ModelState:
@@ -47,6 +47,12 @@ class ModelState:
         self.padding_ids = padding_ids
         self.savings = Savings()
         self.training, self.evaluation = Experience(), Experience()
+        self._callers: frozenset[threading.Thread] = frozenset()
+
+    def note_caller(self) -> bool:
+        """Note that this thread calls the model, and return whether another thread that has done so is alive."""
+        self._callers = frozenset({threading.current_thread(), *filter(threading.Thread.is_alive, self._callers)})
+        return len(self._callers) > 1
 
 
 class ForwardPass:
@@ -54,20 +60,24 @@ class ForwardPass:
 
     Args:
         model: The state of the model that the module belongs to.
+        savings: Where the forward counts.
 
     Attributes:
         paused: The layers that must not begin to pack. A recomputation must see the same ones as its forward.
         masks: The attention masks that the kernel has read, by their ids. Most models pass one mask to all layers.
+        has_lazy_layers: Whether a layer has returned a lazy tensor.
     """
 
-    def __init__(self, model: ModelState) -> None:
+    def __init__(self, model: ModelState, savings: Savings) -> None:
         self.model = model
-        self.switches, self.savings = model.switches, model.savings
+        self.switches, self.savings = model.switches, savings
         self.experience = model.training if torch.is_grad_enabled() else model.evaluation
         self.number = self.experience.num_forwards
         self.paused: frozenset[Hashable] = self.experience.begin_forward()
         self.savings.forwards += 1
-        self.is_audited = bool(self.switches.audit and self.savings.forwards % self.switches.audit == 0)
+        num_forwards = model.training.num_forwards + model.evaluation.num_forwards
+        self.is_audited = bool(self.switches.audit and num_forwards % self.switches.audit == 0)
+        self.has_lazy_layers = False
         self.masks: dict[int, HeldTensor] = {}
 
     def run(self, func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
@@ -104,6 +114,7 @@ class _Here(threading.local):
         may_pack: Whether layers may begin to return lazy tensors.
         tape: Inside a checkpointed block, the `wavelet.tape.tape.Tape` that all its lazy tensors share.
         block: The innermost `wavelet.tape.checkpointing.CheckpointedBlock`.
+        scope: The `wavelet.tape.scopes.Scope` of the front end whose call is running.
     """
 
     forward: ForwardPass | None = None
@@ -112,6 +123,7 @@ class _Here(threading.local):
     calls: Any = None
     tape: Any = None
     block: Any = None
+    scope: Any = None
 
 
 here = _Here()

@@ -118,6 +118,9 @@ def _set_grad(func: Any, tensor: LazyTensor, gradient: Tensor | None) -> None:
 
 
 def _register_hook(func: Any, tensor: LazyTensor, hook: Callable[[Tensor], Tensor | None]) -> Any:
+    if _is_fabrics_check(hook) and tensor.cell.value is None and type(tensor.part) is Packed:
+        (is_needed,) = hook.args  # type: ignore[attr-defined]
+        return (tensor.part.rows.get() if is_needed else torch.empty(0, requires_grad=True)).register_hook(hook)
     pieces = _pieces(tensor, func)
     if not pieces:
         return tensor.plain(func).register_hook(hook)
@@ -138,6 +141,13 @@ def _register_hook(func: Any, tensor: LazyTensor, hook: Callable[[Tensor], Tenso
     for wanted, values in pieces:
         values.register_hook(partial(on_piece, wanted))
     return handle
+
+
+def _is_fabrics_check(hook: Any) -> bool:
+    """Fabric hooks each output. Its hook reads no gradient, and at most checks that Fabric has begun the backward."""
+    function = hook.func if type(hook) is partial else None
+    is_fabrics = getattr(function, "__module__", None) in ("lightning.fabric.wrappers", "lightning_fabric.wrappers")
+    return is_fabrics and getattr(function, "__name__", None) == "_backward_hook" and len(hook.args) == 1
 
 
 class _OncePerBackward:

@@ -21,6 +21,7 @@ class LayerCount:
         self.forward = forward
         self._layer, self._num_tokens, self._work_per_token = layer, num_tokens, work_per_token
         self._num_computed = 0
+        forward.has_lazy_layers = True
         forward.savings.plain_multiplications += num_tokens * work_per_token
 
     @property

@@ -29,6 +29,7 @@ from wavelet.tape.parts import Packed
 from wavelet.tape.rows import LazyRows
 from wavelet.tape.rulebook import library_rule
 from wavelet.tape.rules.operands import as_rows, leading_part
+from wavelet.tape.scopes import Claim, scope_of
 from wavelet.tape.strides import CONTIGUOUS
 from wavelet.tape.substitute import unwrapped
 from wavelet.tape.tensor import LazyTensor
@@ -44,6 +45,17 @@ _OBJECTS_PER_COLLECTION = 100_000
 _WRITTEN_OUT_GELUS = frozenset({"NewGELUActivation", "FastGELUActivation", "AccurateGELUActivation"})
 """These compute the approximation by tanh in eight operators, which keep four large tensors where torch's keeps one."""
 
+_TOO_SMALL = "the model and the batch are too small to gain"
+_NOT_ON_CPU = "the model is not on the CPU"
+_OBSERVED = "a mode, a transform or a tracer watches the operators"
+_GENERATES = "generation has many small forwards, which would lose time"
+_TURNED_OFF = "skipping is turned off"
+_CHECKPOINTED = "the model is checkpointed as a whole"
+_SHOWS_ALL_TOKENS = "the model gets a cache or returns its attention weights"
+_SHARED = "several threads call the model"
+_PAUSED = "replays have paused the skipping"
+_NO_PADDING = "no padding was found"
+
 _Call = Callable[..., Any]
 
 
@@ -57,42 +69,72 @@ def intercepting(original: _Call) -> _Call:
         if here.forward is not None and num_function_modes():
             return _call_inside(original, module, args, kwargs)
         mark = module.__dict__.get(MARK)
-        if mark is None:
+        claim = scope_of(module)(module, None if mark is None else mark.state)
+        if claim is None:
             return original(module, *args, **kwargs)
-        return _call_outermost(original, module, mark.state, args, kwargs)
+        return _call_outermost(original, module, claim, args, kwargs)
 
     return call_module
 
 
-def _call_outermost(original: _Call, module: Any, model: ModelState, args: Any, kwargs: Any) -> Any:
+def _call_outermost(original: _Call, module: Any, claim: Claim, args: Any, kwargs: Any) -> Any:
+    model, savings = claim.model, claim.savings
     tensors = [tensor for _, tensor in named_tensors((args, kwargs), depth=4)]
-    if not tensors:  # the batch is an object of the user's, so the submodules decide
+    if not tensors and not claim.obstacle:  # the batch is an object of the user's, so the submodules decide
         return original(module, *args, **kwargs)
-    # Only shapes decide, since the dropout masks depend on this.
-    large = [tensor for tensor in tensors if _is_large(module, model, tensor)]
-    may_gain = any(tensor.is_cpu or model.switches.skip for tensor in large)  # the kernels are for the CPU
-    if not may_gain or not has_usual_dispatch():
-        model.savings.small_forwards += not large
+    has_cache = kwargs.get("past_key_values") is not None or any(_is_cache(arg.__class__) for arg in kwargs.values())
+    shows_all_tokens = has_cache or kwargs.get("output_attentions") is True
+    if shows_all_tokens:  # or each generated token would unpack an encoder's output again
+        unwrapped(tuple(tensors), {}, "a forward with a cache or with output_attentions")
+    if obstacle := claim.obstacle or _obstacle(module, model, tensors, has_cache=has_cache):
+        savings.unoptimized[obstacle] += 1
         here.is_idle = True
         try:
             return original(module, *args, **kwargs)
         finally:
             here.is_idle = False
-    # A block around the whole call would not be recomputed with the same hints. A cache outlives its forward.
-    is_repeatable = saved_tensor_hooks() is None and here.block is None
-    shows_all_tokens = kwargs.get("past_key_values") is not None or kwargs.get("output_attentions") is True
-    forward = ForwardPass(model)
+    against_packing = _against_packing(model, shows_all_tokens=shows_all_tokens)
+    forward = ForwardPass(model, savings)
     if here.block is None:
         aging.end_old_tapes(model)
-    if shows_all_tokens:  # or each generated token would unpack an encoder's output again
-        unwrapped(tuple(tensors), {}, "a forward with a cache or with output_attentions")
     calls = CallFrame(None, model, module, args, kwargs)
-    may_pack = is_repeatable and not shows_all_tokens and model.switches.skip is not False
     try:
-        with _with_fewer_collections(), inside(forward, calls=calls, may_pack=may_pack):
+        with _with_fewer_collections(), inside(forward, calls=calls, may_pack=not against_packing):
             return _rule_for(module.__class__)(original, module, args, kwargs)
     finally:
         forward.masks.clear()
+        has_tokens = not all(tensor.dtype.is_floating_point for tensor in tensors)
+        if not forward.has_lazy_layers and (has_tokens or forward.paused):
+            savings.unskipped[against_packing or (_PAUSED if forward.paused else _NO_PADDING)] += 1
+
+
+@lru_cache(maxsize=1024)
+def _is_cache(kind: type) -> bool:
+    """Whether this is one of the caches of transformers, whose versions pass them under several names."""
+    return any(base.__name__ == "Cache" and base.__module__.startswith("transformers.") for base in kind.__mro__)
+
+
+def _obstacle(module: nn.Module, model: ModelState, tensors: list[Tensor], *, has_cache: bool) -> str:
+    """Return why torch runs a call alone. The values of its inputs do not count, since dropout masks depend on this."""
+    large = [tensor for tensor in tensors if _is_large(module, model, tensor)]
+    if not large:
+        return _TOO_SMALL
+    if not model.switches.skip and not any(tensor.is_cpu for tensor in large):  # the kernels are for the CPU
+        return _NOT_ON_CPU
+    if has_cache and not module.training:
+        return _GENERATES
+    return "" if has_usual_dispatch() else _OBSERVED
+
+
+def _against_packing(model: ModelState, *, shows_all_tokens: bool) -> str:
+    """Return why no layer of a forward may return a lazy tensor."""
+    if model.switches.skip is False:
+        return _TURNED_OFF
+    if model.note_caller():  # a weight that a tape shares moves when it is written, perhaps while a thread reads it
+        return _SHARED
+    if saved_tensor_hooks() is not None or here.block is not None:  # a recomputation would not get the same hints
+        return _CHECKPOINTED
+    return _SHOWS_ALL_TOKENS if shows_all_tokens else ""
 
 
 @contextmanager

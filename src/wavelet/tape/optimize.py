@@ -105,11 +105,7 @@ def optimize(
         is_optional = name == "audit" or (name == "skip" and value is None)
         if not is_optional and not isinstance(value, bool):
             raise TypeError(f"{name} must be True or False, but it is {value!r}.")
-    if skip is not False:
-        _move_out_of_mapped_files(model.parameters())
-    embeddings = [module for module in model.modules() if isinstance(module, nn.Embedding)]
-    padding_ids = frozenset(table.padding_idx for table in embeddings if table.padding_idx is not None)
-    mark = _Mark(switches, _mean_weight_size(model), padding_ids)
+    mark = _Mark(new_state(model, switches))
     for module in model.modules():
         vars(module)[modules.MARK] = mark
     return model
@@ -142,18 +138,40 @@ def savings(model: nn.Module) -> Savings:
     raise ValueError("The model is not optimized: call wavelet.optimize(model) first.")
 
 
+def new_state(model: nn.Module, switches: Switches) -> ModelState:
+    """Prepare a model for its first optimized forward, and return its state."""
+    if switches.skip is not False:
+        _move_out_of_mapped_files(model.parameters())
+    embeddings = [module for module in model.modules() if isinstance(module, nn.Embedding)]
+    padding_ids = frozenset(table.padding_idx for table in embeddings if table.padding_idx is not None)
+    return _patched_state(switches, _mean_weight_size(model), padding_ids)
+
+
+def keep_patched(owner: object) -> None:
+    """Intercept torch's calls for as long as an object lives."""
+    lease = ExitStack()
+    lease.enter_context(_PATCH.applied())
+    weakref.finalize(owner, lease.close).atexit = False
+
+
+def _patched_state(switches: Switches, mean_weight_size: float, padding_ids: frozenset[int]) -> ModelState:
+    state = ModelState(switches, mean_weight_size, padding_ids)
+    keep_patched(state)  # which the model and all its lazy tensors hold
+    return state
+
+
 class _Mark:
     """Marks the modules of an optimized model. A copy has the same options, and counts and learns by itself."""
 
-    def __init__(self, switches: Switches, mean_weight_size: float, padding_ids: frozenset[int]) -> None:
-        self.state = ModelState(switches, mean_weight_size, padding_ids)
-        # Torch stays patched while the model or any of its lazy tensors lives, since these all hold the state.
-        lease = ExitStack()
-        lease.enter_context(_PATCH.applied())
-        weakref.finalize(self.state, lease.close).atexit = False
+    def __init__(self, state: ModelState) -> None:
+        self.state = state
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _Mark, (self.state.switches, self.state.mean_weight_size, self.state.padding_ids)
+        return _copied_mark, (self.state.switches, self.state.mean_weight_size, self.state.padding_ids)
+
+
+def _copied_mark(switches: Switches, mean_weight_size: float, padding_ids: frozenset[int]) -> _Mark:
+    return _Mark(_patched_state(switches, mean_weight_size, padding_ids))
 
 
 def _require_module(model: Any) -> None:
@@ -192,4 +210,5 @@ def _move_out_of_mapped_files(parameters: Iterable[Tensor]) -> None:
         address = address_of(weight)
         is_in_file = any(start <= address < end for start, end in spans)
         if is_in_file and num_at_address[address] == 1 and not num_other_users(weight):
-            weight.data = weight.data.clone()
+            with torch.inference_mode(weight.is_inference()):  # a script's first call may be an evaluation
+                weight.data = weight.data.clone()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections import Counter
 from dataclasses import dataclass, field
+from operator import add, sub
 from types import FrameType
 from typing import Any, NamedTuple
 
@@ -27,14 +28,18 @@ class ReplayCause(NamedTuple):
             frame = frame.f_back
         return cls(name_of(operator), frame.f_code.co_filename, frame.f_lineno)
 
+    def __str__(self) -> str:
+        return f"{self.operator} at {self.file}:{self.line}"
+
 
 @dataclass
 class Savings:
     """The counts of an optimized model, from `wavelet.savings`. Print it for a summary.
 
     Attributes:
-        forwards: The calls of the model that were large enough to be optimized.
-        small_forwards: The other calls, which torch has run alone.
+        forwards: The calls of the model that were optimized.
+        unoptimized: How many other calls torch has run alone, for each cause.
+        unskipped: How many of the optimized calls have computed all their tokens, for each cause.
         plain_multiplications: The multiplications of linear layers that the plain loop makes in those forwards.
         multiplications: Those that were made, including the replays.
         repeated_multiplications: Those that were made for the real tokens, and then again by a replay.
@@ -43,7 +48,8 @@ class Savings:
     """
 
     forwards: int = 0
-    small_forwards: int = 0
+    unoptimized: Counter[str] = field(default_factory=Counter)
+    unskipped: Counter[str] = field(default_factory=Counter)
     plain_multiplications: int = 0
     multiplications: int = 0
     repeated_multiplications: int = 0
@@ -55,17 +61,24 @@ class Savings:
         """The share of the plain loop's multiplications in linear layers that was made, including the replays."""
         return self.multiplications / self.plain_multiplications if self.plain_multiplications else 1.0
 
+    def __add__(self, other: Savings) -> Savings:
+        return Savings(*map(add, vars(self).values(), vars(other).values()))
+
+    def __sub__(self, earlier: Savings) -> Savings:
+        return Savings(*map(sub, vars(self).values(), vars(earlier).values()))
+
     def __str__(self) -> str:
         lines = [f"Optimized forwards: {self.forwards}"]
-        if self.small_forwards:
-            lines.append(f"Forwards that were too small to gain: {self.small_forwards}")
+        lines += (f"  {count} without skipping, since {cause}" for cause, count in self.unskipped.most_common())
         if self.plain_multiplications:
             lines.append(f"Linear layers: {self.computed:.0%} of the plain loop's multiplications")
         if self.kernels:
             lines.append(f"Kernels: {', '.join(sorted(self.kernels))}")
         lines.append(f"Replays: {self.replays.total()}")
-        for cause, count in self.replays.most_common():
-            lines.append(f"  {count} for {cause.operator} at {cause.file}:{cause.line}")
+        lines += (f"  {count} for {cause}" for cause, count in self.replays.most_common())
+        if self.unoptimized:
+            lines.append(f"Other forwards: {self.unoptimized.total()}")
+        lines += (f"  {count} left to torch, since {cause}" for cause, count in self.unoptimized.most_common())
         return "\n".join(lines)
 
 

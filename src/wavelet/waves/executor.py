@@ -19,6 +19,7 @@ from wavelet.decisions.refusal import Refusal
 from wavelet.devices import flushes_denormals
 from wavelet.devices.cpu import threads_to_restore
 from wavelet.model.graph import Graph, interleave
+from wavelet.tape.scopes import leave_alone, on_this_thread
 from wavelet.waves.backward import Accumulation, Backward
 from wavelet.waves.progress_events import Watcher
 from wavelet.waves.schedules import Action, Schedule
@@ -271,9 +272,10 @@ class _Lane(threading.Thread):
         self.start()
 
     def run(self) -> None:
-        while (task := self.tasks.get()) is not None:
-            task()
-            del task
+        with on_this_thread(leave_alone):  # a backward may recompute modules
+            while (task := self.tasks.get()) is not None:
+                task()
+                del task
 
 
 def _stop(lanes: dict[int, _Lane], seconds: float = 5.0) -> None:

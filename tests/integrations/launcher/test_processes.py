@@ -50,6 +50,35 @@ def test_all_ranks_get_wavelet_and_the_budget_and_one_reports(tmp_path, plain_we
     assert done.stderr.count("Wavelet: optimized 2 of 2 training batches") == 1
 
 
+@pytest.mark.distributed
+def test_without_a_budget_the_ranks_keep_their_own_ddp(tmp_path, plain_weights):
+    done = python("-m", "wavelet", "run", lightning_script.__file__, tmp_path, 2)
+    for rank in range(2):
+        weights, has_budget = torch.load(tmp_path / f"{rank}.pt")
+        torch.testing.assert_close(weights, plain_weights)
+        assert not has_budget
+    assert done.stderr.count("Optimized forwards: 3\n  Linear layers") == 1  # one is the constructor's
+
+
+IMPORTS_WAVELET_FIRST = """
+from wavelet.tape.optimize import optimize
+from wavelet.testing import as_large_model
+import torch
+from tests.support.texts import Text, classify, texts
+
+model = Text().eval()
+with as_large_model(), torch.inference_mode(), torch.autocast("cpu"):
+    classify(model, texts())
+with as_large_model():
+    classify(model.train(), texts()).backward()
+"""
+
+
+def test_the_first_call_may_come_in_any_mode_and_after_any_import(tmp_path):
+    (tmp_path / "train.py").write_text(IMPORTS_WAVELET_FIRST)
+    assert python("-m", "wavelet", "run", tmp_path / "train.py").stderr.count("Optimized forwards: 1\n") == 2
+
+
 NOTEBOOK = """
 %load_ext wavelet
 %reload_ext wavelet
@@ -77,8 +106,7 @@ assert "pytorch_lightning" not in sys.modules
 def test_the_extension_in_ipython(tmp_path):
     done = python("-m", "IPython", "-c", NOTEBOOK, IPYTHONDIR=str(tmp_path))
     assert done.stdout.count("the last batch") == 2
-    assert done.stderr.count("Wavelet: optimized") == 1
-    assert "optimized 3 of 4 training batches: skipping in 3" in done.stderr
+    assert done.stderr.count("Optimized forwards: 4\n  Linear layers") == 1
 
 
 def test_the_command_is_listed_and_can_be_called_from_python(tmp_path, capsys):

@@ -2,7 +2,6 @@
 
 import pickle
 from contextlib import nullcontext
-from functools import wraps
 from unittest import mock
 
 import pytest
@@ -32,11 +31,11 @@ def without_engine():
     return mock.patch("wavelet.integrations.gradient.Wavelet", side_effect=RuntimeError("no threads"))
 
 
-def compare(kind=Language, make=make_trainer):
+def compare(kind=Language, make=make_trainer, **options):
     """Return the last schedule under the patch, and both modules."""
     plain, patched = kind(), kind()
     make().fit(plain)
-    with wavelet.patch() as patch:
+    with wavelet.patch(**options) as patch:
         make().fit(patched)
     assert_close_weights(*map(weights_of, (kind(), plain, patched)))
     torch.testing.assert_close(patched.trainer.callback_metrics, plain.trainer.callback_metrics)
@@ -49,7 +48,17 @@ def test_both_packages_gain_beside_a_logger_and_a_progress_bar(tmp_path, summary
     other = type("Other", (Steps, pytorch_lightning.LightningModule), {})
     assert compare(make=lambda: make_trainer(logger=CSVLogger(tmp_path), enable_progress_bar=True))[0].computed < 1
     assert compare(other, lambda: make_trainer(pytorch_lightning.Trainer))[0].computed < 1
-    assert "optimized 8 of 8 training batches: skipping in 8" in summary()
+    assert "Optimized forwards: 8\n" in summary()
+
+
+def test_a_budget_gives_it_an_engine(summary):
+    assert compare(budget="2GiB")[0].computed < 1
+    assert "optimized 4 of 4 training batches: skipping in 4" in summary()
+
+
+def assert_gains_without_its_budget(cause, make=make_trainer):
+    with pytest.warns(wavelet.BudgetWarning, match=cause):
+        assert compare(make=make, budget="2GiB")[0].computed < 1
 
 
 class Derived(SingleDeviceStrategy):
@@ -57,25 +66,22 @@ class Derived(SingleDeviceStrategy):
 
 
 @pytest.mark.parametrize("kind", [SingleDeviceStrategy, Derived])
-def test_the_scripts_own_strategy_is_left_alone(summary, kind):
-    assert compare(make=lambda: make_trainer(strategy=kind()))[0] is None
-    assert f"the script's own strategy, {kind.__name__}." in summary()
+def test_the_scripts_own_strategy_stays(kind):
+    assert_gains_without_its_budget(f"own strategy, {kind.__name__}", lambda: make_trainer(strategy=kind()))
 
 
-def test_a_default_strategy_with_a_replaced_method_is_left_alone(summary):
+def test_a_default_strategy_with_a_replaced_method_stays():
     def make():
         trainer = make_trainer()
         trainer.strategy.training_step = mock.Mock(wraps=trainer.strategy.training_step)
         return trainer
 
-    assert compare(make=make)[0] is None
-    assert "training_step() the script has replaced" in summary()
+    assert_gains_without_its_budget("the script has replaced", make)
 
 
-def test_the_summary_names_spawned_ranks(summary):
-    with wavelet.patch():
+def test_spawned_ranks_get_no_budget():
+    with wavelet.patch(budget="2GiB"), pytest.warns(wavelet.BudgetWarning, match="forks or spawns"):
         make_trainer(strategy="ddp_spawn", devices=2)
-    assert "forks or spawns" in summary()
 
 
 def test_wavelets_own_strategy_keeps_its_options(summary):
@@ -84,10 +90,9 @@ def test_wavelets_own_strategy_keeps_its_options(summary):
     assert "optimized 4 of 4" in summary()
 
 
-def test_where_the_engine_cannot_start_the_script_runs_as_it_is(summary):
+def test_where_the_engine_cannot_start_the_script_gains_without_its_budget():
     with without_engine():
-        assert compare()[0] is None
-    assert "RuntimeError (no threads)" in summary()
+        assert_gains_without_its_budget("no threads")
 
 
 def test_a_step_uses_its_logger_once_for_each_batch(tmp_path):
@@ -96,30 +101,10 @@ def test_a_step_uses_its_logger_once_for_each_batch(tmp_path):
             self.logger.log_metrics({"samples": len(batch["ids"])}, batch_idx)
             return super().training_step(batch, batch_idx)
 
-    with pytest.warns(wavelet.ScheduleWarning, match="logger.log_metrics"):
-        compare(Logs, lambda: make_trainer(logger=CSVLogger(tmp_path)))
+    assert compare(Logs, lambda: make_trainer(logger=CSVLogger(tmp_path)))[0].computed < 1
     plain, patched = (path.read_text() for path in tmp_path.rglob("metrics.csv"))
     assert plain == patched
     assert len(plain.splitlines()) == 1 + NUM_BATCHES
-
-
-def test_a_decorator_that_also_surrounds_a_running_hook_counts_each_step_once():
-    calls = []
-
-    def counted(method):
-        @wraps(method)
-        def count(*args, **kwargs):
-            calls.append(method.__name__)
-            return method(*args, **kwargs)
-
-        return count
-
-    class Counts(Language):
-        training_step = counted(Language.training_step)
-        optimizer_step = counted(Language.optimizer_step)
-
-    assert compare(Counts)[0].computed < 1
-    assert calls == 2 * NUM_BATCHES * ["optimizer_step", "training_step"]
 
 
 class Edits(Language):
@@ -128,15 +113,12 @@ class Edits(Language):
         return super().training_step(batch, batch_idx)
 
 
-def test_an_edit_of_the_batch_costs_the_gain_only_if_a_hook_reads_the_batch():
+def test_a_hook_reads_the_steps_edit_of_the_batch():
     class Reads(Callback):
         def on_train_batch_end(self, trainer, module, outputs, batch, batch_idx):
             module.log("size", float(batch.get("size", 0)))
 
-    with pytest.warns(wavelet.ScheduleWarning, match="edits a batch"):
-        compare(Edits, lambda: make_trainer(callbacks=Reads()))
-    assert compare(Edits, lambda: make_trainer(enable_progress_bar=True))[0].computed < 1
-    assert compare(Language, lambda: make_trainer(callbacks=Reads()))[0].computed < 1
+    assert compare(Edits, lambda: make_trainer(callbacks=Reads()))[0].computed < 1
 
 
 @pytest.mark.parametrize("strategy", ["auto", "wavelet"])
@@ -169,7 +151,7 @@ class CopiesAndFails(Language):
 
 def test_an_existing_trainer_can_be_pickled_and_an_error_leaves_it_as_it_was():
     trainer = make_trainer()
-    with wavelet.patch() as patch, pytest.raises(KeyError, match="on purpose"):
+    with wavelet.patch(budget="2GiB") as patch, pytest.raises(KeyError, match="on purpose"):
         trainer.fit(CopiesAndFails())
     assert patch.last_schedule.computed < 1
     assert type(trainer.strategy) is SingleDeviceStrategy
@@ -185,8 +167,8 @@ def test_ranks_that_restart_under_hydra_get_the_launcher(monkeypatch):
 def on_ranks():
     with as_large_model():
         assert compare(make=lambda: make_trainer(devices=2, strategy="ddp"))[0].computed < 1
-    with without_engine():
-        assert compare(make=lambda: make_trainer(devices=2))[0] is None
+        with without_engine():
+            assert_gains_without_its_budget("no threads", lambda: make_trainer(devices=2))
 
 
 @pytest.mark.distributed

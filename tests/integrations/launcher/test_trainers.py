@@ -50,9 +50,13 @@ class Prints(Trainer):
         return super().compute_loss(model, inputs, **options)
 
 
-@pytest.mark.parametrize("budget", [None, "2GiB"])
-def test_the_trainer_gains_and_the_summary_says_how(tmp_path, summary, budget):
-    assert compare(lambda: make(Trainer, tmp_path), budget=budget).computed < 1
+def test_the_trainer_gains_and_the_summary_says_how(tmp_path, summary):
+    assert compare(lambda: make(Trainer, tmp_path)).computed < 1
+    assert re.match(r"Wavelet, in training:\n  Optimized forwards: 3\n  Linear layers: \d\d% ", summary())
+
+
+def test_a_budget_gives_it_an_engine(tmp_path, summary):
+    assert compare(lambda: make(Trainer, tmp_path), budget="2GiB").computed < 1
     assert re.fullmatch(r"Wavelet: optimized 3 of 3 training batches: skipping in 3(, [\w -]+ in \d)*\.\n", summary())
 
 
@@ -83,14 +87,12 @@ def test_libraries_keep_their_gain(tmp_path, monkeypatch, summary, name):
         return library.SentenceTransformerTrainer(model, arguments, derived.rows(16, "one", "other"), loss=loss)
 
     assert compare(of_sentences if name == "SentenceTransformer" else of_trl).computed < 1
-    assert "optimized 2 of 2 training batches" in summary()
+    assert "Replays: 0" in summary()
 
 
-def test_a_loss_prints_once_for_each_batch_and_the_summary_says_why_none_gained(tmp_path, capsys, summary):
-    with pytest.warns(wavelet.ScheduleWarning, match="the step prints"):
-        compare(lambda: make(Prints, tmp_path))
+def test_the_loss_runs_once_for_each_batch_and_gains_although_it_prints(tmp_path, capsys):
+    assert compare(lambda: make(Prints, tmp_path)).computed < 1
     assert re.findall(r"samples: (\d+)", capsys.readouterr().out) == 2 * ["8", "8", "8"]
-    assert "optimized 0 of 3 training batches.\n  3 ran plainly: the step prints" in summary()
 
 
 def test_a_script_that_asks_for_wavelet_itself_keeps_its_options_and_rules(tmp_path, summary):
@@ -100,11 +102,11 @@ def test_a_script_that_asks_for_wavelet_itself_keeps_its_options_and_rules(tmp_p
             make(Prints, tmp_path).train()
         assert (own.last_schedule.microbatches, outer.last_schedule) == (2, None)
         make(Trainer, tmp_path).train()
-    assert "optimized 6 of 6" in summary()
+    assert re.search(r"optimized 3 of 3 training batches.*Optimized forwards: 3\n", summary(), re.DOTALL)
     assert Trainer.train is plain_train
 
 
-def test_a_class_of_another_layout_gains_and_a_final_one_is_left_alone(tmp_path, summary):
+def test_a_class_of_another_layout_gets_the_budget_and_a_final_one_gains_without_it(tmp_path):
     class Abstract(ABC, Trainer):
         pass
 
@@ -112,9 +114,10 @@ def test_a_class_of_another_layout_gains_and_a_final_one_is_left_alone(tmp_path,
         def __init_subclass__(cls):
             raise TypeError("it is final")
 
-    assert compare(lambda: make(Abstract, tmp_path)).computed < 1
-    assert compare(lambda: make(Final, tmp_path)) is None
-    assert "allows no subclass (it is final)" in summary()
+    assert compare(lambda: make(Abstract, tmp_path), budget="2GiB").computed < 1
+    with pytest.warns(wavelet.BudgetWarning, match=r"allows no subclass \(it is final\)") as warned:
+        assert compare(lambda: make(Final, tmp_path), budget="2GiB").computed < 1
+    assert [warning.category for warning in warned].count(wavelet.BudgetWarning) == 1
 
 
 def test_a_patch_in_a_launched_script_keeps_the_commands_budget():
@@ -122,10 +125,9 @@ def test_a_patch_in_a_launched_script_keeps_the_commands_budget():
         assert patch.options == {"budget": "1GiB"}
 
 
-def test_where_the_engine_cannot_start_the_script_runs_as_it_is(tmp_path, summary):
-    with without_engine(), pytest.warns(wavelet.BudgetWarning, match="does not hold"):
-        assert compare(lambda: make(Trainer, tmp_path), budget="2GiB") is None
-    assert "RuntimeError (no threads)" in summary()
+def test_where_the_engine_cannot_start_the_script_gains_without_its_budget(tmp_path):
+    with without_engine(), pytest.warns(wavelet.BudgetWarning, match=r"RuntimeError \(no threads\)"):
+        assert compare(lambda: make(Trainer, tmp_path), budget="2GiB").computed < 1
     with without_engine(), patch_trainers(), pytest.raises(RuntimeError, match="no threads"):
         make(Trainer, tmp_path).train()
 
@@ -136,13 +138,13 @@ def test_a_step_with_its_own_backward_loses_the_budget_and_goes_on(tmp_path):
         compare(lambda: make(kind, tmp_path), budget="2GiB")
 
 
-def test_a_version_below_that_of_the_extra_is_left_alone(tmp_path, monkeypatch, summary):
+def test_a_version_below_that_of_the_extra_gains_without_its_budget(tmp_path, monkeypatch):
     project = (Path(__file__).parents[3] / "pyproject.toml").read_text("utf-8")
     for name in ("transformers", "lightning"):
         assert f'"{name}>={".".join(map(str, OLDEST_VERSIONS[name]))}"' in project
     monkeypatch.setattr(sys.modules["transformers"], "__version__", "4.9.0")
-    assert compare(lambda: make(Trainer, tmp_path)) is None
-    assert "transformers 4.9.0, which is older" in summary()
+    with pytest.warns(wavelet.BudgetWarning, match=r"transformers 4\.9\.0, which is older"):
+        assert compare(lambda: make(Trainer, tmp_path), budget="2GiB").computed < 1
 
 
 @pytest.mark.parametrize("budget", ["2Gigs", "0.5x", "0GiB", "", "12", 0, True, 1.5])
@@ -153,18 +155,6 @@ def test_a_wrong_budget_patches_nothing(budget):
     assert Trainer.train is plain_train
 
 
-def test_the_summary_counts_each_activity_apart(summary):
-    with wavelet.patch():
-        ScheduleLog("evaluation").note(wavelet.Schedule("serial", rewritten=("fast attention",)))
-        for error in (0.1, 0.2):
-            ScheduleLog().note(wavelet.Schedule("serial", reason=f"it differs by {error}"))
-    assert summary().splitlines() == [
-        "Wavelet: optimized 0 of 2 training batches.",
-        "  2 ran plainly: it differs by 0.2.",
-        "Wavelet: optimized 1 of 1 evaluation batches: fast attention in 1.",
-    ]
-
-
 def test_the_summary_accounts_for_every_batch(summary):
     with wavelet.patch():
         for reason in "aaabbcd":
@@ -173,14 +163,15 @@ def test_the_summary_accounts_for_every_batch(summary):
     assert summary().splitlines()[1:] == wanted
 
 
-def test_the_optimizers_state_gets_no_entry_of_wavelets(tmp_path):
+@pytest.mark.parametrize("budget", [None, "2GiB"])
+def test_the_optimizers_state_gets_no_entry_of_wavelets(tmp_path, budget):
     class Looks(transformers.TrainerCallback):
         def on_step_end(self, *_, optimizer, **__):
             keys.update(optimizer.state_dict())
 
     keys, trainer = set(), make(Trainer, tmp_path)
     trainer.add_callback(Looks())
-    with wavelet.patch() as patch:
+    with wavelet.patch(budget=budget) as patch:
         trainer.train()
     assert patch.last_schedule.computed < 1
     assert keys == {"state", "param_groups"}
@@ -195,10 +186,9 @@ class PrintsOnOneRank(Trainer):
 
 def on_ranks(folder):
     with as_large_model():
-        schedule = compare(lambda: make(PrintsOnOneRank, folder))
-    assert (schedule.computed < 1) == (torch.distributed.get_rank() == 1)
-    with without_engine():
-        assert compare(lambda: make(Trainer, folder)) is None
+        assert compare(lambda: make(PrintsOnOneRank, folder)).computed < 1
+        with without_engine():
+            assert compare(lambda: make(Trainer, folder), budget="2GiB").computed < 1
 
 
 @pytest.mark.distributed

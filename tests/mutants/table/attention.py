@@ -123,7 +123,7 @@ MUTANTS = [
     Mutant(
         "attention-frozen-queries",
         KERNEL,
-        "layout if has_gradient or has_shadows else None",
+        "layout if has_gradient else None",
         "layout",
         f"{IN_ENGINE}::test_skipped_queries_are_zero_but_stand_out_in_a_check",
     ),

@@ -17,19 +17,8 @@ RELEASED = "engine/runner/choosing/released.py"
 PLANNER = "engine/runner/budget/planner.py"
 INDEPENDENCE = "engine/runner/inside/independence.py"
 SIZES = "engine/runner/inside/sizes.py"
-EVALUATION = "engine/evaluation/chooser.py"
 
 EXEMPTIONS = [
-    Exemption(
-        "engine/evaluation/runtime.py",
-        "raise Refused(*_INFERENCE_TENSOR)",
-        "It only rewords an error, after which the batch runs plainly anyway.",
-    ),
-    Exemption(EVALUATION, "BatchChoice.plain(context.batch, _WHOLE)", "The fast path is added to this choice."),
-    Exemption(EVALUATION, "BatchChoice.plain(context.batch, refusal)._replace", REPORTS),
-    Exemption(
-        EVALUATION, "refusal)\n            return BatchChoice.plain", "It saves a check, after which it is repeated."
-    ),
     Exemption("engine/synchronous/overlap/overlapper.py", "raise error", "only the tests ask for a fault to be raised"),
     Exemption(SKIPPER, "raise Refused(Code.TOO_SMALL", SAVES_TIME),
     Exemption(SKIPPER, "raise Refused(*_why_too_little", SAVES_TIME),

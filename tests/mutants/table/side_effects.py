@@ -7,31 +7,8 @@ ONCE = f"{LOSS_STATE}::test_a_side_effect_happens_once_for_each_batch"
 EDITED = "tests/engine/runner/attempts/test_edited_batches.py"
 RANDOM = "tests/safety/checks/test_random_branches.py"
 ODD = "tests/engine/runner/audit/test_odd_batches.py"
-SIGNALS = "tests/engine/runner/effects/test_signals.py"
-MODES = f"{SIGNALS}::test_a_stopped_call_leaves_the_modes_of_torch_as_they_were"
 
 MUTANTS = [
-    Mutant(
-        "signals-wait",
-        "engine/runner/effects/signals.py",
-        "if not is_main_thread():",
-        "if True:",
-        f"{SIGNALS}::test_a_flag_that_is_set_during_the_first_check_stays",
-    ),
-    Mutant(
-        "signals-context",
-        "engine/runner/effects/signals.py",
-        "hangs or not _is_switching_context(frame)",
-        "True",
-        f"{MODES}[leave_autocast-False-train]",
-    ),
-    Mutant(
-        "signals-grad-mode",
-        "engine/runner/effects/signals.py",
-        "torch.set_grad_enabled(was_grad_enabled)",
-        "pass",
-        f"{MODES}[switch_gradients-True-train]",
-    ),
     Mutant(
         "random-data",
         "safety/checks/probe.py",

@@ -60,7 +60,7 @@ MUTANTS = [
     Mutant(
         "audit-zero-gradient",
         COMPARISON,
-        "needs_gradient and not norm_of(outcome.gradient)",
+        "self._record.last is None and not norm_of(outcome.gradient)",
         "False",
         f"{SKIPPING_GUARDS}::test_a_check_without_a_gradient_allows_nothing",
     ),

@@ -124,7 +124,9 @@ def test_it_runs_under_an_asynchronous_rule(calls, update):
     assert weights_of(calls, is_backward=True)
 
 
-def test_it_runs_in_an_evaluation(calls):
+def test_it_runs_in_an_evaluation(calls, monkeypatch):
+    for name in ("MIN_FEATURES", "MIN_TOKENS", "MIN_TRAINED_WORK"):
+        monkeypatch.setattr(f"wavelet.devices.products.calls.{name}", getattr(products, name))
     model, batch = Text().eval(), texts()
     with wavelet.Evaluator(model, classify) as evaluator:
         evaluator(batch)

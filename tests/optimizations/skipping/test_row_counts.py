@@ -238,13 +238,13 @@ def test_an_evaluation():
         with in_bfloat16():
             found = evaluator(batch)
             with torch.no_grad():
-                torch.testing.assert_close(found, tag(model, batch), rtol=1e-3, atol=0)
+                torch.testing.assert_close(found, tag(Tagger(), batch), rtol=1e-3, atol=0)
 
-    model = Tagger().eval()
-    with wavelet.Evaluator(model, tag) as evaluator:
+    with wavelet.Evaluator(Tagger().eval(), tag) as evaluator:
         for seed in range(3):
             run(batch_of(seed))
-        rows = rows_in_batches(run, [batch_of(seed) for seed in range(3, 9)])
+        with in_bfloat16():
+            rows = rows_in_batches(evaluator, [batch_of(seed) for seed in range(3, 9)]) - {0}  # these give a shape
     assert path_of(evaluator.schedule) == "whole skipping"
     assert len(rows) > 1
     assert rows <= PERMITTED

@@ -87,7 +87,7 @@ class Training:
     @torch.no_grad()
     def _evaluate(self, *, is_plain):
         self.model.eval()
-        with wavelet.Evaluator(self.model, self.loss) as evaluator:
+        with contextlib.nullcontext() if is_plain else wavelet.Evaluator(self.model, self.loss) as evaluator:
             for number, batch in enumerate(self.batches()):
                 results = self.loss(self.model, batch) if is_plain else evaluator(batch)
                 results = dict(results) if isinstance(results, dict) else {"loss": results}
@@ -95,7 +95,7 @@ class Training:
                 for name, value in results.items():
                     if value is not None:
                         self._note(f"{name} in batch {number}", value)
-                self.schedules.append(evaluator.schedule)
+                self.schedules += [] if is_plain else [evaluator.schedule]
         return self
 
     @torch.no_grad()

@@ -9,7 +9,6 @@ import wavelet
 from tests.support.logs import Log
 from tests.support.texts import Text, classify, next_token, path_of, texts
 from wavelet.devices import make_own_device
-from wavelet.engine.runner.effects.guard import once_for_each_batch
 from wavelet.model.module_tree import ModuleTree
 from wavelet.optimizations.ledger import Ledger
 from wavelet.safety.state.reach import Reach
@@ -24,10 +23,9 @@ def count_instances(kind, monkeypatch):
     return made
 
 
-@pytest.mark.parametrize("wrap", [lambda loss: loss, once_for_each_batch], ids=["own loop", "launcher"])
 @pytest.mark.parametrize("options", [{}, {"microbatches": 1, "skip": True}], ids=str)
-def test_a_step_makes_one_search_and_one_ledger(wrap, options, monkeypatch):
-    with wavelet.Wavelet(Text(), None, wrap(classify), **options) as engine:
+def test_a_step_makes_one_search_and_one_ledger(options, monkeypatch):
+    with wavelet.Wavelet(Text(), None, classify, **options) as engine:
         for _ in range(3):
             engine.backward(texts())
         searches, ledgers = count_instances(Reach, monkeypatch), count_instances(Ledger, monkeypatch)

@@ -101,6 +101,6 @@ def test_the_gradient_of_fused_logits_is_refused_and_the_switch_gives_it():
         logits = run(model)
         return torch.autograd.grad(shifted_loss(logits), logits)
 
-    with pytest.raises(wavelet.LazyTensorError, match="Pass chunk_loss=False"):
+    with pytest.raises(wavelet.LazyTensorError, match="model, chunk_loss=False"):
         program(wavelet.optimize(large_head()))
     assert_same(program, large_head, chunk_loss=False)

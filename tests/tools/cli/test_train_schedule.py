@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 from wavelet import Schedule
-from wavelet.engine.evaluation.runtime import EvaluationRuntime
+from wavelet.engine.evaluation import FastEvaluation
 from wavelet.tools.cli.app import run
 from wavelet.tools.cli.training import most_common
 
@@ -64,12 +64,11 @@ def test_validation_skips_unless_that_is_turned_off_and_changes_no_step(tmp_path
     (tmp_path / "padded.py").write_text(PADDED_JOB)
     arguments = "--epochs", "2", "--validate", "epochs", "--force"
     train_padded = partial(train, f"{tmp_path / 'padded.py'}:make_job", tmp_path / "run.json", *arguments)
-    with mock.patch.object(EvaluationRuntime, "run", autospec=True, side_effect=EvaluationRuntime.run) as evaluated:
+    with mock.patch.object(FastEvaluation, "batch", autospec=True, side_effect=FastEvaluation.batch) as evaluated:
         plain = train_padded("--no-fast-evaluation")
         assert not evaluated.called
         fast = train_padded()
-    of_loss, of_metric = {call.args[0] for call in evaluated.call_args_list}
-    assert max(of_loss.schedule.computed, of_metric.schedule.computed) < 1
+    assert max(call.args[0].schedule.computed for call in evaluated.call_args_list) < 1
     assert fast["losses"] == plain["losses"]
     for name in ("validation_loss", "validation_accuracy"):
         assert fast[name] == pytest.approx(plain[name], rel=1e-5)

@@ -34,17 +34,6 @@ def has_forward_hooks(module: nn.Module) -> bool:
     return bool(module._forward_hooks or module._forward_pre_hooks)
 
 
-def forward_hooks_of(module: nn.Module) -> list[Any]:
-    """Return the hooks that run before or after the module's forward."""
-    return [*module._forward_pre_hooks.values(), *module._forward_hooks.values()]
-
-
-def global_forward_hooks() -> list[Any]:
-    """Return the hooks that run before or after the forward of every module."""
-    tables = nn.modules.module._global_forward_pre_hooks, nn.modules.module._global_forward_hooks
-    return [hook for table in tables for key, hook in table.items() if key != _HOOK_KEY]
-
-
 def hook_tables(module: nn.Module) -> tuple[dict[int, Any], ...]:
     """Return the dicts that hold the module's forward and backward hooks."""
     return module._forward_pre_hooks, module._forward_hooks, module._backward_pre_hooks, module._backward_hooks

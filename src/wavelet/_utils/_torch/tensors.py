@@ -166,11 +166,6 @@ def is_custom_operator(operator: Any) -> bool:
     return is_operator and not str(operator).startswith("aten.")
 
 
-def needs_inference_mode(error: RuntimeError) -> bool:
-    """Return whether an error says that an inference tensor was changed outside inference mode. Only its text does."""
-    return "inference tensor outside InferenceMode" in str(error)
-
-
 def unknown_higher_order(error: object) -> str:
     """Return the higher-order operator that an error of torch 2.8 names as unsupported by a mode, or an empty string.
 

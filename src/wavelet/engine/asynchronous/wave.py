@@ -20,6 +20,7 @@ from wavelet.engine.asynchronous.rules.rule import UpdateRule
 from wavelet.engine.optimizers import HyperParameters
 from wavelet.exchange import Share
 from wavelet.model.compiling import is_compiled
+from wavelet.tape.scopes import leave_alone, on_this_thread
 from wavelet.waves.progress_events import Watcher
 from wavelet.waves.turns import NoProgressError, Stopped
 
@@ -139,7 +140,7 @@ class Wave:
 
     def _run(self) -> None:
         self._device.enter_wave(self.index)
-        with guard_recomputation(lambda: self._turns.recompute_lock(self._number())):
+        with guard_recomputation(lambda: self._turns.recompute_lock(self._number())), on_this_thread(leave_alone):
             self._attempt(self._work_for_ever)
 
     def _work_for_ever(self) -> None:

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal
 
 import torch
 from torch import Tensor, nn
 
-from wavelet.decisions.purpose import EVALUATION, TRAINING, Purpose
 from wavelet.engine.common.tool import Tool, Words, tool_of
 from wavelet.engine.common.validation import check_switch
 from wavelet.engine.optimizers import UpdateSettings
@@ -21,7 +20,6 @@ if TYPE_CHECKING:
     from wavelet.waves.memory.request import Request
 
 LossFunction = Callable[[nn.Module, Any], "Tensor | Mapping[str, Any]"]
-_SWITCHES_OF_EVALUATION = "skip", "chunk_loss", "channels_last", "fast_attention", "fast_products", "fast_convolutions"
 
 
 @dataclass(frozen=True)
@@ -51,7 +49,6 @@ class Tuning:
     fast_products: bool = False
     changes_bits: bool = False
     asked: frozenset[str] = frozenset()
-    purpose: Purpose = TRAINING
 
     @property
     def asks_for_microbatches(self) -> bool:
@@ -71,26 +68,6 @@ class Tuning:
     def is_on(self, option: str | None) -> bool:
         """Return a switch of the fast path by its name, or for None the default that they all share."""
         return self.changes_bits if option is None else bool(getattr(self, option))
-
-    @classmethod
-    def for_evaluation(cls, options: Mapping[str, Any]) -> Tuning:
-        """Return how to evaluate beside an engine with these arguments. What is off in training stays off.
-
-        Dropout keeps torch's masks, so that an evaluation leaves the plain loop's random state.
-        """
-        training = cls.of(
-            options.get("microbatches"),
-            options.get("trim", True),
-            fused=None,
-            all_threads=True,
-            split=options.get("split"),
-            divide=bool(options.get("divide", True)),
-            is_plain=options.get("waves") == 1,
-            bounded=options.get("budget") is not None,
-            audit=options.get("audit") or "auto",
-            **{name: options[name] for name in _SWITCHES_OF_EVALUATION if name in options},
-        )
-        return replace(training, microbatches=1, fast_dropout=False, asked=frozenset(), purpose=EVALUATION)
 
     @classmethod
     def of(

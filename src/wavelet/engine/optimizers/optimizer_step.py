@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, nullcontext
 from typing import Any
 
@@ -19,6 +19,7 @@ FUSED = (torch.optim.Adam, torch.optim.AdamW)
 
 Subclasses may compute something else, and SGD's fused kernel fails if only some parameters have momentum yet.
 """
+MOMENTS = "exp_avg", "exp_avg_sq", "max_exp_avg_sq"
 CLIP_EPSILON = 1e-6
 """What ``clip_grad_norm_`` adds to the norm before it divides by it."""
 
@@ -114,30 +115,33 @@ def _move_counters(states: dict[Any, Any], groups: list[dict[str, Any]]) -> None
 
 def is_fused(optimizer: Optimizer, group: dict[str, Any]) -> bool:
     """Whether `step` can use the fused kernel for a group. It also moves step counters to the GPU for that kernel."""
-    if type(optimizer) not in FUSED:
-        return False
-    user_chose_kernel = group["fused"] is not None or group["foreach"] is not None
-    if user_chose_kernel or group["differentiable"] or group["capturable"]:
-        return False
-    if any(isinstance(setting, Tensor) for setting in (group["lr"], *group["betas"])):
+    if type(optimizer) not in FUSED or not may_fuse(group):
         return False
     for parameter in group["params"]:
-        gradient = parameter.grad
-        if gradient is None:
+        if parameter.grad is None:
             continue
-        if type(parameter) is not nn.Parameter or not parameter.is_floating_point():
+        state = optimizer.state.get(parameter) or {}
+        moments = [state[name] for name in MOMENTS if name in state]
+        if not suits_fused_kernel(parameter, parameter.grad, *moments):
             return False
-        if parameter.device.type not in ("cpu", "cuda"):
-            return False
-        # The kernel walks through all tensors in the order in which they lie in memory.
-        strides = parameter.stride()
-        if gradient.is_sparse or gradient.stride() != strides or gradient.dtype != parameter.dtype:
-            return False
-        state = optimizer.state.get(parameter)
-        if not state:
-            continue
-        if not state["exp_avg"].stride() == state["exp_avg_sq"].stride() == strides:
-            return False
-        if parameter.is_cuda:  # loading a state leaves the counter on the host
+        if state and parameter.is_cuda:  # loading a state leaves the counter on the host
             state["step"] = state["step"].to(parameter.device)
     return True
+
+
+def may_fuse(options: Mapping[str, Any]) -> bool:
+    """Whether the options of one of Adam's groups leave the kernel open, and suit the fused one."""
+    user_chose_kernel = options.get("fused") is not None or options.get("foreach") is not None
+    if user_chose_kernel or options.get("differentiable") or options.get("capturable"):
+        return False
+    return not any(isinstance(setting, Tensor) for setting in (options["lr"], *options["betas"]))
+
+
+def suits_fused_kernel(parameter: Tensor, *companions: Tensor) -> bool:
+    """Whether the fused kernel can update a parameter with this gradient and these moments."""
+    is_plain = type(parameter) is nn.Parameter and parameter.is_floating_point()
+    if not is_plain or parameter.device.type not in ("cpu", "cuda"):
+        return False
+    # The kernel walks through all tensors in the order in which they lie in memory.
+    form = parameter.shape, parameter.stride(), parameter.dtype
+    return all(not tensor.is_sparse and (tensor.shape, tensor.stride(), tensor.dtype) == form for tensor in companions)

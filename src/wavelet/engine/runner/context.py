@@ -86,7 +86,7 @@ class BatchContext:
     @cached_property
     def padding(self) -> Padding:
         """Which of the batch's tokens are real, and which are padding."""
-        return Padding(self.batch, self.sides_of, self.tuning.purpose)
+        return Padding(self.batch, self.sides_of)
 
     def sides_of(self, samples: Any) -> list[Side]:
         """Return the `sides` of any samples. The batch and its copies, which forwards get, are searched only once."""

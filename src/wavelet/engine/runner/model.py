@@ -60,10 +60,10 @@ class Model:
         last_search: What the loss reaches, from the choice of an attempt until that attempt begins.
 
     Raises:
-        ValueError: ``trains`` is set, and no parameter requires a gradient.
+        ValueError: No parameter requires a gradient.
     """
 
-    def __init__(self, module: nn.Module, optimizer: Optimizer, *, compile: bool, trains: bool = True) -> None:
+    def __init__(self, module: nn.Module, optimizer: Optimizer, *, compile: bool) -> None:
         self.module = module
         self._optimizer = optimizer
         self._is_gathered = False
@@ -76,7 +76,7 @@ class Model:
         self.is_tensor_parallel = is_tensor_parallel(module)
         self.tree = ModuleTree(module)
         self.refresh()
-        if trains and not any(parameter.requires_grad for parameter in self.parameters):
+        if not any(parameter.requires_grad for parameter in self.parameters):
             raise ValueError("the model has no parameter that requires a gradient: there is nothing to train.")
         for name, parameter in module.named_parameters():
             if parameter.is_meta and parameter.requires_grad:

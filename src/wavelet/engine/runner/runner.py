@@ -21,7 +21,6 @@ from wavelet.devices import Device
 from wavelet.devices.allocator import MemoryReuse
 from wavelet.engine.common.options import Options
 from wavelet.engine.runner.attempts.attempt import Attempt, Workspace
-from wavelet.engine.runner.attempts.gradient import BatchGradient
 from wavelet.engine.runner.attempts.recovery import Recovery
 from wavelet.engine.runner.attempts.rollback import Rollback
 from wavelet.engine.runner.attempts.shares import GradientRequest, Shares
@@ -32,7 +31,6 @@ from wavelet.engine.runner.choosing.chooser import Chooser
 from wavelet.engine.runner.choosing.listing import Listing, described
 from wavelet.engine.runner.choosing.released import ReleasedSplit
 from wavelet.engine.runner.context import BatchContext
-from wavelet.engine.runner.effects.signals import HandlersOverdue
 from wavelet.engine.runner.model import Model
 from wavelet.engine.runner.ranks.peers import Peers
 from wavelet.exchange import Exchange
@@ -67,12 +65,6 @@ class Runner:
         is_skipping: Whether the last attempt skips tokens.
     """
 
-    chooser_type = Chooser
-    listing_type = Listing
-    work_type = BatchGradient
-    declines_after_failure = False
-    """After a failure, only a plain run inside the runner can show whether a feature was at fault."""
-
     def __init__(
         self,
         model: Model,
@@ -86,12 +78,10 @@ class Runner:
         self._model = model
         self._options = options
         executor = Executor(model.device, options.timeout)
-        self.workspace = Workspace(model, device, options, executor, Rollback(model, device), self.work_type)
+        self.workspace = Workspace(model, device, options, executor, Rollback(model, device))
         has_budget = options.memory_limit is not None
         first_chooser = first.chooser if first else None
-        self.chooser: Chooser = self.chooser_type(
-            model, device, options, waves, first=first_chooser, is_bounded=has_budget
-        )
+        self.chooser: Chooser = Chooser(model, device, options, waves, first=first_chooser, is_bounded=has_budget)
         self.planner: BudgetPlanner | None = None
         self._recovery_for: Callable[..., Recovery] = Recovery
         if has_budget:
@@ -100,7 +90,7 @@ class Runner:
             self.planner = planner.BudgetPlanner(self.workspace, optimizer, exchange, self.chooser, waves)
             self._recovery_for = partial(recovery.BudgetRecovery, self.planner)
         unbounded = self.chooser if self.planner is None else self.planner.ample.chooser
-        self.listing: Listing = self.listing_type(unbounded.fast_paths.parts, waves, first.listing if first else None)
+        self.listing: Listing = Listing(unbounded.fast_paths.parts, waves, first.listing if first else None)
         self.released: ReleasedSplit | None = None
         self.auditor: Auditor = Auditor(self.workspace, first.auditor.records if first else None)
         self.checkers = [self.chooser.splitter, self.chooser.fast_paths.skipper, self.auditor]
@@ -211,7 +201,6 @@ class Runner:
         if self.planner is not None:
             self.planner.inside.executor.close()
         self._reuse.stop()
-        self._reuse = MemoryReuse()  # an evaluation goes on after a pause
 
     def findings(self) -> dict[str, Any]:
         """Return what the checks and the audits have found, as plain values."""
@@ -281,16 +270,14 @@ class Runner:
                 choice = recovery.peers.agree_on(choice)
                 self.is_skipping = choice.skips
                 attempt = recovery.next_attempt(audit.watching(choice))
-                may_decline = number == 0 or self.declines_after_failure
-                is_declined = declines_plain and may_decline and not choice.features
+                # After a failure, only a plain run inside the runner can show whether a feature was at fault.
+                is_declined = declines_plain and number == 0 and not choice.features
                 if trains and not is_declined:
                     with attempt:  # which is undone unless it is committed
                         attempt.run()
                         attempt.verify()
                         attempt.commit()
                 return choice, attempt
-            except HandlersOverdue as overdue:
-                overdue.run_handlers()
             except Exception as error:
                 if not recovery.prepare_retry(error, attempt):
                     raise

@@ -64,11 +64,11 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         "wavelet run",
         usage="wavelet run [--budget BUDGET] [--no-fast-evaluation] (SCRIPT | -m MODULE) [ARGS ...]",
-        description="Run a script that uses the Trainer of transformers or Lightning with Wavelet, without any edit.",
+        description="Run any training script with Wavelet, without an edit.",
         epilog="On several ranks: torchrun --nproc-per-node 2 -m wavelet run train.py",
         allow_abbrev=False,
     )
-    parser.add_argument("--budget", help="Limit the memory of training: auto, a ratio such as 1.25x, or 2GiB.")
+    parser.add_argument("--budget", help="Limit a Trainer's memory: auto, a ratio such as 1.25x, or 2GiB.")
     parser.add_argument("--no-fast-evaluation", action="store_true", help="Leave evaluation as the script has it.")
     parser.add_argument("-m", dest="is_module", action="store_true", help="Run a module, as python -m does.")
     parser.add_argument("script", nargs=argparse.REMAINDER, metavar="SCRIPT", help="It gets all that follows it.")

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from wavelet._utils.text.quantities import quantity
+from wavelet.integrations.launcher.first_call import before_first_module_call
 from wavelet.integrations.launcher.strategies import restart_wrappers, strategy_wrappers
-from wavelet.integrations.launcher.trainers import trainer_wrappers
-from wavelet.integrations.launcher.wrapping import FrameworkPatch, Wrapper
+from wavelet.integrations.launcher.trainers import training_wrapper
+from wavelet.integrations.launcher.wrapping import FrameworkPatch, Wrapper, warn_of_budget
 from wavelet.integrations.summary import SUMMARY
+
+if TYPE_CHECKING:
+    from wavelet.integrations.launcher.models import ScriptModels
+    from wavelet.waves.schedules import Schedule
 
 _UNIT_OF_BYTES = re.compile("([KMGT]I?)?B")
 
@@ -19,9 +24,30 @@ class ScriptPatch(FrameworkPatch):
     """What `patch` returns. It has ``last_schedule`` and ``undo()``, which the end of a ``with`` block calls."""
 
     def __init__(self, options: dict[str, Any], further_wrappers: Iterable[Wrapper] = ()) -> None:
-        """Patch the trainers and strategies, and also the functions that ``further_wrappers`` name."""
-        super().__init__([*trainer_wrappers(), *strategy_wrappers(), *further_wrappers], options, is_unedited=True)
+        """Optimize all models, and wrap the functions that ``further_wrappers`` name. A budget also needs an engine."""
+        self._owes_budget_warning = "budget" in options
+        for_budget = [training_wrapper(), *strategy_wrappers()] if "budget" in options else []
+        super().__init__([*for_budget, *further_wrappers], options, is_unedited=True)
+        self._models: ScriptModels | None = None
         self._changes.enter_context(SUMMARY.counting())
+        self._changes.enter_context(before_first_module_call(self._optimize_models))
+
+    @property
+    def last_schedule(self) -> Schedule | None:
+        """How the forwards for the last update ran. It is None before the first."""
+        return super().last_schedule or (None if self._models is None else self._models.last_schedule)
+
+    def _optimize_models(self) -> None:
+        from wavelet.integrations.launcher.models import ScriptModels  # which imports torch
+
+        fast_evaluation = self.options.get("fast_evaluation", True)
+        self._models = ScriptModels(fast_evaluation=fast_evaluation, on_training=self._warn_of_own_loop)
+        self._changes.enter_context(self._models.optimized())
+
+    def _warn_of_own_loop(self) -> None:
+        if self._owes_budget_warning and self.schedule_log is None and ScriptPatch.active() in (None, self):
+            self._owes_budget_warning = False
+            warn_of_budget("a training loop or an engine of the script's own")
 
 
 class CommandPatch(ScriptPatch):
@@ -32,13 +58,14 @@ class CommandPatch(ScriptPatch):
 
 
 def patch(*, budget: str | int | None = None, fast_evaluation: bool = True) -> ScriptPatch:
-    """Turn Wavelet on in every Trainer of transformers and of Lightning, as ``wavelet run`` does.
+    """Optimize every model that the program calls from now on, as ``wavelet run`` does.
 
-    It imports neither framework, and may come before or after their imports. A further call replaces this one. With
-    several ranks, each must call it.
+    It imports neither torch nor a framework, and may come before or after their imports. A further call replaces this
+    one. With several ranks, each must call it.
 
     Args:
-        budget: A limit for the memory of training, such as ``"2GiB"``, as `wavelet.Wavelet` takes it.
+        budget: A limit for the memory of training, such as ``"2GiB"``, as `wavelet.Wavelet` takes it. It needs
+            the Trainer of transformers or of Lightning.
         fast_evaluation: Whether evaluation and prediction get skipping and the fast kernels too.
 
     Raises:

@@ -1,4 +1,4 @@
-"""The launcher's wrappers for Lightning, which replace a default strategy with Wavelet's while a trainer runs.
+"""The launcher's wrappers for Lightning, which restart its ranks, and under a budget replace its strategy.
 
 Both ``lightning.pytorch`` and ``pytorch_lightning`` are wrapped. A wrapper gets the active ``patch``, which holds the
 engine's options, then Lightning's original function, and then the arguments of the call.
@@ -12,11 +12,11 @@ from functools import partial
 from typing import Any
 
 from wavelet.integrations.launcher.front_ends import front_end_for
-from wavelet.integrations.launcher.wrapping import FrameworkPatch, Wrapper, with_class
+from wavelet.integrations.launcher.wrapping import FrameworkPatch, Wrapper, warn_of_budget, with_class
 from wavelet.integrations.schedule_log import ScheduleLog
-from wavelet.integrations.summary import SUMMARY
 
 _PACKAGES = {"lightning": "lightning.pytorch", "pytorch_lightning": "pytorch_lightning"}
+_FABRIC_PACKAGES = "lightning.fabric", "lightning_fabric"
 _DEFAULT_NAMES = ("auto", "ddp")
 """The second only spells out what the first chooses for several devices."""
 _OWN_STRATEGY = "_wavelet_has_own_strategy"
@@ -27,7 +27,7 @@ _SET_WHILE_RUNNING = ("last_step", "_buffers")
 
 
 def strategy_wrappers() -> Iterator[Wrapper]:
-    """Yield the wrappers for the choice of a strategy, and for what fitting and all kinds of evaluation go through."""
+    """Yield the wrappers for the choice of a strategy, and for what fitting goes through."""
     for framework, package in _PACKAGES.items():
         yield Wrapper(f"{package}.trainer.connectors.accelerator_connector", "_AcceleratorConnector.__init__", _choose)
         yield Wrapper(f"{package}.trainer.trainer", "Trainer._run", partial(_run, framework))
@@ -36,7 +36,7 @@ def strategy_wrappers() -> Iterator[Wrapper]:
 def restart_wrappers(launcher: Sequence[str]) -> Iterator[Wrapper]:
     """Yield those that put ``launcher`` after ``python`` where Lightning restarts the script for the other ranks.
 
-    A rank without Wavelet would call other collectives than the first one.
+    Under a budget, a rank without Wavelet would also call other collectives than the first one.
     """
 
     def launched(command: Sequence[str]) -> list[str]:
@@ -50,7 +50,7 @@ def restart_wrappers(launcher: Sequence[str]) -> Iterator[Wrapper]:
         command, folder = plain(local_rank)
         return launched(command), folder
 
-    for package in _PACKAGES.values():
+    for package in (*_PACKAGES.values(), *_FABRIC_PACKAGES):
         yield Wrapper(f"{package}.strategies.launchers.subprocess_script", "_basic_subprocess_cmd", basic)
         yield Wrapper(f"{package}.strategies.launchers.subprocess_script", "_hydra_subprocess_cmd", under_hydra)
 
@@ -60,7 +60,7 @@ def _choose(_: FrameworkPatch, plain: Callable[..., None], connector: Any, /, *a
     if kwargs.get("strategy", "auto") not in _DEFAULT_NAMES:
         setattr(connector, _OWN_STRATEGY, True)
     if _runs_in_other_processes(connector.strategy) and not _is_wavelets(connector.strategy):
-        SUMMARY.note_obstacle("training", _OTHER_PROCESSES)  # `_run` is never called in this process
+        warn_of_budget(_OTHER_PROCESSES)  # `_run` is never called in this process
 
 
 def _runs_in_other_processes(strategy: Any) -> bool:
@@ -75,15 +75,12 @@ def _run(
     framework: str, patch: FrameworkPatch, plain: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any
 ) -> Any:
     strategy = trainer.strategy
-    if _is_wavelets(strategy):  # through the script, or through an outer call
+    if _is_wavelets(strategy) or trainer.state.fn != "fit":
         return plain(trainer, *args, **kwargs)
-    is_fitting = trainer.state.fn == "fit"
+    patch.schedule_log = ScheduleLog()
     replacement = _replacement_for(trainer, framework)
     if isinstance(replacement, str):
-        schedule_log = ScheduleLog("training" if is_fitting else "evaluation")
-        schedule_log.note_obstacle(replacement, patch.options)
-        if is_fitting:
-            patch.schedule_log = schedule_log
+        warn_of_budget(replacement)
         return plain(trainer, *args, **kwargs)
     with with_class(strategy, replacement, patch):
         try:
@@ -94,8 +91,7 @@ def _run(
         finally:
             for name in _SET_WHILE_RUNNING:
                 vars(strategy).pop(name, None)
-            if is_fitting:
-                patch.schedule_log = strategy._schedule_log
+            patch.schedule_log = strategy._schedule_log
 
 
 def _replacement_for(trainer: Any, framework: str) -> type | str:

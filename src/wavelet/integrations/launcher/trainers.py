@@ -13,56 +13,53 @@ from typing import Any
 from wavelet.integrations.launcher.front_ends import front_end_for
 from wavelet.integrations.launcher.wrapping import FrameworkPatch, Wrapper, with_class
 from wavelet.integrations.schedule_log import ScheduleLog
-from wavelet.integrations.summary import Activity
 
-_METHODS: dict[str, Activity] = {
-    "train": "training",
-    # A subclass may replace either the next two or the loop that they call.
-    "evaluate": "evaluation",
-    "predict": "evaluation",
-    "evaluation_loop": "evaluation",
-}
-"""The methods of the Trainer during which it has the mixin, and what their batches count as."""
-_RUNNERS = {"training": "_train_with_engine", "evaluation": "_evaluate_with_wavelet"}
-"""The mixin's method that runs each activity, given the plain call and a new `ScheduleLog`."""
+_EVALUATING = "evaluate", "predict", "evaluation_loop"
+"""A subclass may replace either the first two methods or the loop that they call."""
 _MIXIN_ATTRIBUTES = ("engine", "last_schedule", "last_evaluation_schedule", "loss_weight")
 """The public names that the mixin adds. It must not hide or overwrite those of a trainer that does not expect it."""
 
 
-def trainer_wrappers(mixin: type | None = None) -> list[Wrapper]:
-    """Return a wrapper for each of those methods. Without ``mixin``, the first call imports ``WaveletMixin``."""
-    return [
-        Wrapper("transformers.trainer", f"Trainer.{name}", partial(_call_with_mixin, activity, mixin))
-        for name, activity in _METHODS.items()
-    ]
+def training_wrapper(mixin: type | None = None) -> Wrapper:
+    """Return the wrapper for ``train``. Without ``mixin``, the first call imports ``WaveletMixin``."""
+    return Wrapper("transformers.trainer", "Trainer.train", partial(_train, mixin))
 
 
-def _call_with_mixin(
-    activity: Activity,
-    mixin: type | None,
-    patch: FrameworkPatch,
-    plain: Callable[..., Any],
-    trainer: Any,
-    /,
-    *args: Any,
-    **kwargs: Any,
+def evaluation_wrappers(mixin: type) -> list[Wrapper]:
+    """Return those for evaluation outside of ``train``."""
+    return [Wrapper("transformers.trainer", f"Trainer.{name}", partial(_evaluate, mixin)) for name in _EVALUATING]
+
+
+def _train(
+    mixin: type | None, patch: FrameworkPatch, plain: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any
 ) -> Any:
     plain_call = partial(plain, trainer, *args, **kwargs)
-    if hasattr(type(trainer), _RUNNERS[activity]):  # it has the mixin from the script, or from an outer call
+    if _has_mixin(trainer):
         return plain_call()
-    schedule_log = ScheduleLog(activity)
-    if activity == "training":
-        patch.schedule_log = schedule_log
+    patch.schedule_log = ScheduleLog()
     subclass = _subclass_for(trainer, mixin)
     if isinstance(subclass, str):
-        if not patch.is_unedited and activity == "training":
-            from wavelet.integrations.tools import stand_aside  # which imports torch and the engine
+        from wavelet.integrations.tools import report_obstacle  # which imports torch and the engine
 
-            stand_aside(patch.options, subclass)
-        schedule_log.note_obstacle(subclass, patch.options)
+        report_obstacle(subclass, patch.options, is_unedited=patch.is_unedited)
         return plain_call()
     with with_class(trainer, subclass, patch):
-        return getattr(trainer, _RUNNERS[activity])(plain_call, schedule_log)
+        return trainer._train_with_engine(plain_call, patch.schedule_log)
+
+
+def _evaluate(
+    mixin: type, patch: FrameworkPatch, plain: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any
+) -> Any:
+    plain_call = partial(plain, trainer, *args, **kwargs)
+    if _has_mixin(trainer) or isinstance(subclass := _subclass_for(trainer, mixin), str):
+        return plain_call()
+    with with_class(trainer, subclass, patch):
+        return trainer._evaluate_with_wavelet(plain_call)
+
+
+def _has_mixin(trainer: Any) -> bool:
+    """It may have the mixin from the script, or from an outer call."""
+    return hasattr(type(trainer), "_train_with_engine")
 
 
 def _subclass_for(trainer: Any, mixin: type | None) -> type | str:

@@ -1,4 +1,4 @@
-"""The one mechanism behind ``wavelet run``, ``wavelet.patch``, the notebook extension and ``patch_trainers``.
+"""Gives trainers an engine, for ``patch_trainers`` and for a budget of the launcher.
 
 A patch wraps a few functions of the frameworks as their modules are imported. During such a call, the trainer or its
 strategy has the class that an edited script would have given it. So a patch also holds for trainers that already exist,
@@ -13,9 +13,9 @@ from contextlib import ExitStack, contextmanager
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, TypeVar
 
+from wavelet._utils.text.warnings import BudgetWarning, warn
 from wavelet.integrations.launcher.imports import watching_imports
 from wavelet.integrations.schedule_log import ScheduleLog
-from wavelet.integrations.summary import SUMMARY
 
 if TYPE_CHECKING:
     from wavelet.waves.schedules import Schedule
@@ -43,8 +43,8 @@ class FrameworkPatch:
     A new patch undoes an earlier patch of its class. Among patches of different classes, the latest handles a trainer.
 
     Attributes:
-        is_unedited: Whether the script was written without Wavelet in mind, so that the launcher's safe rules hold.
-        schedule_log: The log of the last training.
+        is_unedited: Whether the script was written without Wavelet in mind, so that an obstacle is no error.
+        schedule_log: The log of the last training, or None if no trainer has begun one.
     """
 
     _active: ClassVar[dict[type, FrameworkPatch]] = {}
@@ -54,7 +54,7 @@ class FrameworkPatch:
             earlier.undo()
         self.options = options
         self.is_unedited = is_unedited
-        self.schedule_log = ScheduleLog()
+        self.schedule_log: ScheduleLog | None = None
         self._wrappers = list(wrappers)
         self._changes = ExitStack()
         self._active[type(self)] = self
@@ -69,7 +69,7 @@ class FrameworkPatch:
     @property
     def last_schedule(self) -> Schedule | None:
         """How the last batch of the last patched trainer ran. It is None if Wavelet has not run a batch."""
-        return self.schedule_log.last
+        return None if self.schedule_log is None else self.schedule_log.last
 
     def undo(self) -> None:
         """Let later trainings run without Wavelet again."""
@@ -92,8 +92,7 @@ class FrameworkPatch:
         class_name, _, name = wrapper.path.rpartition(".")
         owner = getattr(module, class_name, None) if class_name else module
         plain = getattr(owner, name, None)
-        if plain is None:
-            SUMMARY.note_obstacle("training", f"a version of {wrapper.module} that has no {wrapper.path}")
+        if plain is None:  # the launcher then warns of its budget as it does in a loop of the script's own
             return
 
         @functools.wraps(plain)
@@ -108,6 +107,11 @@ class FrameworkPatch:
 
         setattr(owner, name, wrapped)
         self._changes.callback(restore)
+
+
+def warn_of_budget(obstacle: str) -> None:
+    """Warn that an unedited script trains without an engine, which only a budget would have given it."""
+    warn(f"the budget does not hold, since Wavelet cannot split batches with {obstacle}.", BudgetWarning)
 
 
 @contextmanager

@@ -116,7 +116,7 @@ class FastAttention(Kernel):
         if not self._may_take(call, is_bounded=is_bounded):
             return None
         mask, ranges = self._mask_and_ranges(call)
-        skipping = _layout_to_skip(call, layout, has_shadows=not self._ledger.purpose.has_gradient)
+        skipping = _layout_to_skip(call, layout)
         if skipping is not None:
             ranges = ranges.only_for(skipping.real.view(skipping.grid).numpy())
         if not is_bounded and not is_faster(call, ranges, is_native=_is_native):
@@ -173,8 +173,6 @@ class FastAttention(Kernel):
         if call.dropout_p and DROPOUT not in self._ledger.parts:  # the masks must be torch's own
             self._decline(_TORCHS_DROPOUT)
             return False
-        if self._ledger.has_shadows([call.attn_mask]):  # the ranges would follow from made-up values
-            return False
         pays = is_bounded or is_large(call, cost.MIN_WORK, is_native=_is_native, is_trial=self._ledger.is_trial)
         if not pays:
             self._decline(_TOO_SMALL)
@@ -205,12 +203,7 @@ class FastAttention(Kernel):
             rows=rows,
         )
         query, key, value = map(after_autocast, tensors)
-
-        def kernel(*heads: Tensor) -> Tensor:
-            return apply_own(RangedAttention, *heads, mask, settings)
-
-        shadows = self._ledger.shadows
-        return kernel(query, key, value) if shadows is None else shadows.run_attention(kernel, query, key, value)
+        return apply_own(RangedAttention, query, key, value, mask, settings)
 
     def _mask_and_ranges(self, call: Arguments) -> tuple[Tensor | None, Ranges]:
         mask = None if call.attn_mask is None else _in_four_dimensions(after_autocast(call.attn_mask))
@@ -253,7 +246,6 @@ class FastAttention(Kernel):
             output.grad_fn.register_prehook(partial(_verify_padding_is_unread, self._ledger, layout))
         # A maximum might pass over zeros where the plain loop takes the padding's values.
         write_stand_ins(self._ledger.stand_ins, output.transpose(1, 2), layout, token_dims=2)
-        self._ledger.note_made_up(output.transpose(1, 2), layout)
         return output
 
 
@@ -265,13 +257,13 @@ def _verify_padding_is_unread(ledger: Ledger, layout: Layout, gradients: tuple[T
         ledger.note(Code.READS_PADDING, "the loss reads attention's output at the padding", Feature.FAST_ATTENTION)
 
 
-def _layout_to_skip(call: Arguments, layout: Layout | None, *, has_shadows: bool) -> Layout | None:
+def _layout_to_skip(call: Arguments, layout: Layout | None) -> Layout | None:
     """Return the layout of the queries if some of them may be skipped."""
     if layout is None or not layout.num_skipped or layout.grid != (len(call.query), call.query.size(2)):
         return None
-    # The tokens may have been reordered since they got their layout, which only a gradient or a shadow would show.
+    # The tokens may have been reordered since they got their layout, which only a gradient would show.
     has_gradient = torch.is_grad_enabled() and any(tensor.requires_grad for tensor in call.tensors)
-    return layout if has_gradient or has_shadows else None
+    return layout if has_gradient else None
 
 
 def _is_native() -> bool:

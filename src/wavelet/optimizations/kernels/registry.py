@@ -32,8 +32,6 @@ def multiply(ledger: Ledger, func: Any, args: Sequence[Any], kwargs: dict[str, A
     """
     if is_in_transform():  # a deferred layer runs where it is first read, and no kernel has rules for ``torch.func``
         return func(*args, **kwargs)
-    if ledger.shadows is not None and ledger.shadows.has_any(args):
-        return func(*args, **kwargs)
     for kernel in KERNELS:
         if kernel.feature in ledger.parts and (result := kernel.multiply(ledger, func, args, kwargs)) is not None:
             return result

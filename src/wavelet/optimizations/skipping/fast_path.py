@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Container, Iterator, Mapping, 
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
-from typing import Any, ClassVar
+from typing import Any
 
 from torch import Tensor, nn
 
@@ -15,7 +15,6 @@ from wavelet._utils._torch.wrappers import begin_backward
 from wavelet.batch.layouts import Layout, Padding
 from wavelet.batch.padding import FindSides
 from wavelet.decisions.faults import is_own_fault
-from wavelet.decisions.purpose import TRAINING, Purpose
 from wavelet.decisions.refusal import Code, Feature, Refusal, Refused, Scope, refusal_for
 from wavelet.model.graph import Graph
 from wavelet.optimizations.kernels.attention import FastAttention
@@ -81,7 +80,6 @@ class FastPath:
     is_audited: bool = True
     skips_floats: bool = False
     is_verified: bool = False
-    purpose: ClassVar[Purpose] = TRAINING
 
     def __post_init__(self) -> None:
         self._kernels: Sequence[Kernel] = ()  # of the last forward
@@ -96,7 +94,6 @@ class FastPath:
             is_bounded=self.is_bounded,
             is_lenient=bool(self.sharded) or not self.verifies,
             has_dropout=self.has_dropout,
-            purpose=self.purpose,
         )
 
     @property
@@ -160,7 +157,7 @@ class FastPath:
         if isinstance(mode, Skipping):
             reading_masks = mode.reading_masks(self.masked, skips_floats=self.skips_floats)
         try:
-            with self._around_forward(batch), reading_masks, mode.forward(self.sharded, self.gates):
+            with reading_masks, mode.forward(self.sharded, self.gates):
                 yield
         except Exception as error:
             is_own_answer = isinstance(error, Refused) or is_own_fault(error)
@@ -242,8 +239,6 @@ class FastPath:
             self.verdict.note_failure(refusal)
         elif refusal.code is Code.COMMUNICATES:  # no check would keep the next batch from trying again
             self.verdict.refuse_parts(map(refusal.of, self.parts))
-        elif isinstance(error, Refused):
-            self._note_refused_kernels(refusal)
         return _of_whole_fast_path(refusal)
 
     def compute_read_padding(self) -> bool:
@@ -288,14 +283,8 @@ class FastPath:
             with self.verifying():
                 require_checked_operators(graph, self.verdict.operators, self._added_in_this_attempt() | added)
 
-    def _note_refused_kernels(self, refusal: Refusal) -> None:
-        """In training the next batch tries the kernels again, so there is nothing to note."""
-
-    def _around_forward(self, batch: Any) -> AbstractContextManager[None]:
-        return nullcontext()
-
     def _skipping(self, ledger: Ledger, batch: Any, *, measuring: bool) -> Skipping:
-        padding = None if measuring else Padding(batch, self.sides_of, self.purpose)
+        padding = None if measuring else Padding(batch, self.sides_of)
         uses = PaddingUses(self.weight_names, self.verdict.read_paddings)
         return Skipping(ledger, padding, uses, is_on_gpu=self.is_on_gpu, early=self.early)
 

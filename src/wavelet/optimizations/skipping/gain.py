@@ -13,7 +13,6 @@ from wavelet.batch import cost
 from wavelet.batch.arithmetic import Arithmetic
 from wavelet.batch.layouts import Padding
 from wavelet.batch.rows import fields_of
-from wavelet.decisions.purpose import Purpose
 from wavelet.optimizations.skipping.verdict import SkipVerdict
 
 MAX_COMPUTED = 0.95
@@ -36,7 +35,6 @@ class SkippingGain(NamedTuple):
     padding: Callable[[], Padding]
     verdict: SkipVerdict
     counts_host_time: bool
-    purpose: Purpose
     arithmetic: Arithmetic | None
 
     @property
@@ -72,4 +70,4 @@ class SkippingGain(NamedTuple):
             return True
         forward = self.verdict.forward.computed_in(self.arithmetic)
         threads = cost.wave_threads(is_on_gpu=False)
-        return forward.pays_to_skip(cost.elements_of(self.batch), computed, threads, self.purpose)
+        return forward.pays_to_skip(cost.elements_of(self.batch), computed, threads)

@@ -86,9 +86,7 @@ class MaskReader:
             ending = self._endings[id(module)] = ExitStack()
             if given is None:
                 return
-            if not self._mode.ledger.purpose.has_gradient:  # the shadows then show a read
-                self._use_mask(given, ending)
-            elif _records_gradient(module, given.tokens) and self._use_mask(given, ending):
+            if _records_gradient(module, given.tokens) and self._use_mask(given, ending):
                 first_node = next_node_number()
                 ending.callback(lambda: self._mode.ledger.note_masked_call(range(first_node, next_node_number())))
 

@@ -173,8 +173,6 @@ class Rewriting(ScopedMode):
         if TOKENS not in self.ledger.parts:  # so nothing is deferred, counted or followed
             return kernel_handler(func, args, kwargs)
         plain_args, plain_kwargs = computed((args, kwargs))
-        if self.ledger.shadows is not None and self.ledger.has_shadows((*plain_args, *plain_kwargs.values())):
-            return None
         result = kernel_handler(func, plain_args, plain_kwargs)
         if result is None:
             return None

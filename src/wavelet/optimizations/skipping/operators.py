@@ -33,7 +33,7 @@ from wavelet._utils._torch import processor
 from wavelet._utils._torch.interception import without_modes
 from wavelet._utils._torch.tensors import GROUPED_PRODUCT, base_of, tree_leaves, version_of
 from wavelet._utils.blame import delegate
-from wavelet.batch.layouts import Layout, Padding
+from wavelet.batch.layouts import MIN_SHARED, Layout, Padding
 from wavelet.decisions.refusal import Code, Refusal
 from wavelet.devices.host import send
 from wavelet.devices.products.row_counts import are_rounded
@@ -51,7 +51,6 @@ from wavelet.optimizations.ledger import (
     TOKENS,
     Ledger,
 )
-from wavelet.optimizations.shadows.mode import EXPORTS
 from wavelet.optimizations.skipping import arranging, experts, quantized
 from wavelet.optimizations.skipping.arguments import (
     ARITHMETIC,
@@ -217,8 +216,6 @@ class Skipping(TokenWise):
         if may_write and self.ledger.awaited.may_change_unnoticed(func, args, kwargs):  # as when weights are swapped
             self._compute_fused_outputs()
             self._scope.flush()
-        if func in EXPORTS and self.ledger.shadows is not None:
-            self.ledger.shadows.verify_export(args[0])
         result = self._mirror.call(func, args, kwargs) if self._is_on_gpu else delegate(func, *args, **kwargs)
         self._count(func, args, result)
         return result
@@ -302,16 +299,16 @@ class Skipping(TokenWise):
             return Layout(real, vocabulary, packs=packs, device=ids.device, ids=host_ids)
         name = self._uses.name_of_text(call, host_ids)
         return self._padding.layout_of(
-            host_ids, vocabulary, min_shared=self._min_shared(self._padding), packs=packs, device=ids.device, name=name
+            host_ids, vocabulary, min_shared=self._min_shared(), packs=packs, device=ids.device, name=name
         )
 
-    def _min_shared(self, padding: Padding) -> float | None:
+    def _min_shared(self) -> float | None:
         """Return the share of the tokens that must repeat a prefix for it to be shared; None to share nothing."""
         if PREFIXES not in self.ledger.parts:
             return None
         if self.ledger.is_trial:
             return 0  # a check must see sharing at work, however little it saves
-        return padding.min_shared
+        return MIN_SHARED
 
     def _linear(self, func: Any, args: Any, kwargs: Any) -> Any:
         """Handle ``F.linear(inputs, weight, bias)``, ``torch.addmm(bias, inputs, weight)`` and ``inputs @ weight``."""

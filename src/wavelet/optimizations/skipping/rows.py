@@ -4,8 +4,7 @@
 2. A recipe runs later than its operator was called. So it runs under the grad mode, inference mode and autocast of that
    call, and the attempt fails if a tensor that it reads has changed since. `CallContext` does both.
 3. Rows never change. Unpacking them makes a tensor that may be written.
-4. In that tensor the padding holds made-up values. The attempt fails if a gradient reaches them, or in an
-   evaluation if `Shadows` finds that a result depends on them.
+4. In that tensor the padding holds made-up values. The attempt fails if a gradient reaches them.
 
 For example, two texts of 3 and 5 tokens are padded to ids of shape (2, 5). A linear layer with 16 outputs has a packed
 matrix of shape (8, 16). If the loss reads only the last token of each text, `TokenRows.get` computes (2, 16). If a
@@ -89,10 +88,7 @@ class TokenRows:
         if layout.num_shared:
             ledger.used.add(PREFIXES)
         with self._modes():
-            dense = reshaped_in_place(dense, (*layout.grid, dense.size(1)))
-        if layout.num_skipped:
-            ledger.note_made_up(dense, layout)
-        return dense
+            return reshaped_in_place(dense, (*layout.grid, dense.size(1)))
 
 
 class ComputedRows(TokenRows):

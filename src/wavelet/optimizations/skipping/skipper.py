@@ -25,7 +25,6 @@ from wavelet.batch import cost
 from wavelet.batch.cost import elements_of
 from wavelet.batch.rows import Rows
 from wavelet.decisions.faults import is_due_to_the_loss, is_own_fault
-from wavelet.decisions.purpose import EVALUATION, TRAINING
 from wavelet.decisions.refusal import Code, Feature, Refusal, Refused, Scope, refusal_for
 from wavelet.devices import move
 from wavelet.model.loss import split_result
@@ -164,9 +163,8 @@ class Skipper(Checker):
         request.path.verdict.note_work(plain.cost, _workload_of(plain) if request.path.is_on_gpu else None)
         if not request.gain.is_large():
             raise Refused(Code.TOO_SMALL, "the model and the batch are too small to gain from skipping")
-        has_shadows = not request.path.purpose.has_gradient  # which follow the padding into any output
         for name, output in without_caches(plain.probed.extra).items():
-            if not (has_shadows or is_same_output(output, output, 0)):  # it is of an unknown type, or NaN
+            if not is_same_output(output, output, 0):  # it is of an unknown type, or NaN
                 text = f"the output {name!r} cannot be compared, and may depend on the padding"
                 raise Refused(Code.OUTPUT, text, scope=Scope.UNTIL_RETRY)
 
@@ -261,12 +259,6 @@ def _note_parts(
     if has_tried_prefixes and PREFIXES not in {*used, *verdict.confirmed, *verdict.refused}:
         # Otherwise each batch with common prefixes would cause another check.
         verdict.refuse_parts([Refusal(Code.TOO_LITTLE_TO_SKIP, "the checked samples share none", PREFIXES)])
-    shares_little = PREFIXES in used and products.at_prefixes < TRAINING.min_shared * products.computed
-    if shares_little and path.purpose is EVALUATION:
-        # An encoder without dropout shares its prefixes up to the first attention, which it must then unpack for.
-        verdict.refuse_parts(
-            [Refusal(Code.NOT_FASTER, "too few layers compute the same for a common prefix", PREFIXES)]
-        )
     if products.repeated > _MAX_REPEATED * products.total:
         verdict.refuse_parts([Refusal(Code.TOO_LITTLE_TO_SKIP, "all tokens are needed later", SELECTION)])
 

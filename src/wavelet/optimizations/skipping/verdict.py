@@ -60,7 +60,6 @@ class SkipVerdict(StoredRecord):
         forward: The cost of a forward without skipping, once a check has counted it.
         products_per_token: The share of a real token's products that skipping computes.
         ignores_padding: Whether the last check had a padded batch, and no layer has skipped that padding.
-        needs_shadows: Whether an evaluation has made up values for its padding. No evaluation's verdict is stored.
     """
 
     checks: CheckSchedule = field(default_factory=CheckSchedule)
@@ -88,7 +87,6 @@ class SkipVerdict(StoredRecord):
     forward: Annotated[Cost | None, Key("forward", arguments_of(Cost), is_optional=True)] = None
     products_per_token: Annotated[float, Key("products_per_token", is_optional=True)] = 1.0
     ignores_padding: Annotated[bool, Key("ignores_padding", is_optional=True)] = False
-    needs_shadows: bool = False
 
     def allowed(self, parts: Collection[Feature]) -> set[Feature]:
         """Return the parts that have not failed."""
@@ -202,15 +200,6 @@ class SkipVerdict(StoredRecord):
             self.checks.check_next_batch()
         else:
             self.checks.postpone()
-
-    def note_made_up_values(self) -> None:
-        """Have `Shadows` follow the made-up values at the padding in all later evaluations."""
-        self.needs_shadows = True
-
-    def note_refused_evaluation(self, refusal: Refusal) -> None:
-        """Evaluate without the kernels until a check has run the plain forward again, at growing distances."""
-        self.forward = None
-        self.refuse(refusal._replace(scope=Scope.UNTIL_RETRY))
 
     def note_tried(self, batch_number: int) -> None:
         """Remember a batch that gets the kernels without skipping."""

@@ -33,7 +33,6 @@ from torch import Tensor, nn
 
 from wavelet._utils._torch.autograd import clear_cached_weights, next_node_number, node_number
 from wavelet._utils._torch.compiler import eager
-from wavelet._utils._torch.tensors import storage_id
 from wavelet._utils.phases import Phase
 from wavelet.batch.cost import Cost
 from wavelet.decisions.faults import is_due_to_the_loss
@@ -122,19 +121,16 @@ class Probe:
         self._autocast: torch.dtype | None = None  # of all forwards, once the first has ended
         self._last_resort: torch.dtype | None = None
         self._may_widen = False
-        self._may_write_own_tensors = False
         self._rounding: OtherRounding | None = None  # while the effect of rounding is measured
         self.state = state
         self.tolerance = tolerance_on(self._device)
         self.output_tolerance = self.tolerance
 
-    def expect_one_forward(self, loss_state: LossState, *, may_write_own_tensors: bool = False) -> None:
+    def expect_one_forward(self, loss_state: LossState) -> None:
         """Start each forward from the current state, for a feature that still calls the loss once per batch.
 
         Otherwise the forwards stand for microbatches, which follow each other, and may draw nothing but dropout masks.
-        ``may_write_own_tensors`` allows writes to the tensors that the function holds, as in ``correct += hits``.
         """
-        self._may_write_own_tensors = may_write_own_tensors
         self._start = loss_state, RandomState(self._engine_device)
 
     def allow(self, precision: Precision) -> None:
@@ -200,9 +196,6 @@ class Probe:
         if self._start is None:
             return False
         if id(tensor) in self.state.running_statistics():
-            return True
-        loss_state, _ = self._start
-        if self._may_write_own_tensors and loss_state.holds(storage_id(tensor)):
             return True
         return not self._is_sharded and self.state.is_small_attribute(tensor)
 
@@ -271,7 +264,6 @@ class Checker(CheckClock):
         others: The modules outside the model that the loss calls, by id. Each check adds the modules that it finds.
         precision: The precision that the engine's options set. The caller's own autocast is read at each check.
         has_one_forward: Whether the checked feature calls the loss once per batch; see `Probe.expect_one_forward`.
-        may_write_own_tensors: Whether such a call may write to tensors that it holds, since shadows verify that.
     """
 
     def __init__(
@@ -283,7 +275,6 @@ class Checker(CheckClock):
         precision: Precision,
         *,
         has_one_forward: bool = False,
-        may_write_own_tensors: bool = False,
     ) -> None:
         self._model = model
         self._loss = loss
@@ -291,7 +282,6 @@ class Checker(CheckClock):
         self._others = others
         self._precision = precision
         self._has_one_forward = has_one_forward
-        self._may_write_own_tensors = may_write_own_tensors
         self._side_effect = ""  # the name of a variable or an object of the user's that the last check has changed
 
     @contextmanager
@@ -309,7 +299,7 @@ class Checker(CheckClock):
             probe = Probe(self._model, self._device, saved.modules, is_sharded=is_sharded)
             probe.allow(self._precision._replace(autocast=self._precision.autocast or callers_autocast))
             if self._has_one_forward:
-                probe.expect_one_forward(saved.loss_state, may_write_own_tensors=self._may_write_own_tensors)
+                probe.expect_one_forward(saved.loss_state)
             try:
                 yield probe
             finally:

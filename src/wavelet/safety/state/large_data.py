@@ -58,11 +58,6 @@ def reporting_writes(state: LossState, model: nn.Module) -> Iterator[None]:
                 places.warn_of_unrestored(place.name)
 
 
-def reported_write(model: nn.Module) -> str:
-    """Return the name of some large data that an extra call of this model's loss has changed, or an empty string."""
-    return str(min(_reported.get(model, ()), default=""))
-
-
 def _places_beyond(state: LossState) -> Iterator[Place]:
     for name, array in _smallest(state.large_arrays, places.bytes_of, _MAX_BYTES):
         yield Place(name, partial(_checksums, array), lambda _: None, operator.eq)

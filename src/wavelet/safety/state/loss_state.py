@@ -134,11 +134,6 @@ def iterator_in(reach: Reach) -> str:
     return ""
 
 
-def large_arrays_in(reach: Reach) -> list[Named]:
-    """Return the reached arrays that are too large to restore, each under the name of its outermost container."""
-    return _arrays_within_and_beyond_bound(reach.values)[1]
-
-
 def _places_in(reach: Reach, arrays: list[Named], tensors: list[Named]) -> Iterator[Place]:
     yield from (places.of_cell(*cell) for cell in reach.cells)
     yield from (places.of_global(*variable) for variable in reach.global_names)

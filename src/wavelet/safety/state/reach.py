@@ -39,7 +39,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from wavelet._utils._torch.modules import child_table, forward_hooks_of, global_forward_hooks, parameter_table
+from wavelet._utils._torch.modules import child_table, parameter_table
 from wavelet.model.module_tree import ModuleTree
 from wavelet.safety.state.held import UNSET, contents_of, dict_of, own_attributes, parts_of_callable
 from wavelet.safety.state.special_methods import CALLED_WITHOUT_NAME, has_operator_that_computes_names
@@ -63,8 +63,6 @@ MAX_ITEMS = 2**17
 
 _ITEMS_PER_OBJECT = 100
 """Looking into an object costs as much as copying so many numbers or texts."""
-MAX_OBJECTS = MAX_ITEMS // _ITEMS_PER_OBJECT
-"""The most objects that a loss reaches inside containers."""
 _MIN_SHARDS = 100
 """From this many lists on, they may count as one group of shards. Opening each would take as long as all else."""
 _MAX_LINKS = 4
@@ -164,12 +162,6 @@ class Reach:
         """Return those of an object's attributes that any reached code names."""
         return self.names.attributes.among(attributes)
 
-    def follows(self, owner: Any, attribute: str) -> bool:
-        """Whether any object in this attribute of an object would be reached by rule 2."""
-        return bool(self.names.attributes.among({attribute})) and any(
-            known is owner for _, known in self._with_any_name
-        )
-
     def may_read_gradients(self) -> bool:
         """Whether any reached code names ``.grad``, or a library's function that does."""
         functions = (value for _, value in self.values if type(value) is FunctionType)
@@ -177,11 +169,8 @@ class Reach:
         return any(_names_gradients(names_in(code)) for code in codes)
 
     def _layers(self) -> Iterator[Named]:
-        """Yield the model, the layers and classes of rule 6, and the forward hooks if they count as user code."""
+        """Yield the model, and the layers and classes of rule 6."""
         yield Named("model", self._tree.root)
-        if self._code.includes_hooks:
-            yield from (Named("hook", hook) for layer in self._tree.modules for hook in forward_hooks_of(layer))
-            yield from (Named("hook", hook) for hook in global_forward_hooks())
         users_classes = list(filter(self._is_users_class, self._tree.classes))
         for kind, layers in self._tree.holders().items():
             if issubclass(kind, _HOLD_STATE) or self._is_users_class(kind):

@@ -13,7 +13,6 @@ from torch import nn
 from wavelet._utils._torch.draws import noticing_other_threads
 from wavelet._utils._torch.lookups import AwaitsUpdate
 from wavelet._utils._torch.parametrizations import without_setting_to_itself
-from wavelet._utils.attributes import replaced_attributes
 from wavelet._utils.blame import delegate
 from wavelet._utils.phases import Phase, in_phase
 from wavelet._utils.text.warnings import without_recurring_warnings
@@ -48,17 +47,11 @@ def rehearsal(
         with reporting_writes(saved.loss_state, model), ExitStack() as stack:
             stack.callback(give_gradients, parameters, take_gradients(parameters))  # even if restoring is interrupted
             stack.callback(saved.restore)
-            stack.enter_context(replaced_attributes(_this_thread, is_in_rehearsal=True))
             stack.enter_context(without_recurring_warnings())
             stack.enter_context(without_setting_to_itself())
             if watches:
                 stack.enter_context(saved.modules.watching())
             yield saved
-
-
-def is_in_rehearsal() -> bool:
-    """Whether this thread is inside a `rehearsal`."""
-    return getattr(_this_thread, "is_in_rehearsal", False)
 
 
 def _num_rehearsals() -> int:

@@ -51,14 +51,12 @@ class UserCode(NamedTuple):
         owner: The object that the function is a method of, or None. The function may also replace such a method.
         owner_name: The name of the owner in messages.
         postponed: The owner's methods that run once after the batch, however often the function calls them.
-        includes_hooks: Whether the forward hooks of the model's layers count as a part of the function.
     """
 
     function: Any
     owner: Any = None
     owner_name: str = "self"
     postponed: Collection[str] = ()
-    includes_hooks: bool = False
 
     @classmethod
     def behind(cls, loss: Any) -> UserCode:

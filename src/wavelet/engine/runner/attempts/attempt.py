@@ -32,7 +32,6 @@ class Workspace(NamedTuple):
     """The parts of an engine that all of its attempts use.
 
     Args:
-        work_type: The class that gives the executor the forwards and backwards of an attempt.
     """
 
     model: Model
@@ -40,7 +39,6 @@ class Workspace(NamedTuple):
     options: Options
     executor: Executor
     rollback: Rollback
-    work_type: type[BatchGradient]
 
 
 class Attempt:
@@ -82,13 +80,13 @@ class Attempt:
         self.obstacle: Refusal | None = None
 
     def __enter__(self) -> Attempt:
-        model, _, options, _, rollback, work_type = self.workspace
+        model, _, options, _, rollback = self.workspace
         self._peers.begin()  # on one rank too, where it moves an accumulated gradient into .grad
         self.saved = rollback.prepare(restores_modules=self.choice.is_checked_split or self.choice.is_overlapped)
         precautions = Precautions.of(model, options, self.choice, self._peers, is_repeated=self._is_repeated)
         reach = model.last_search.take()
         verifier = AttemptVerifier(model, options, self.choice, self.saved, reach) if precautions.verifies else None
-        self.gradient = work_type(model, options, self.choice, self.request, self._peers, precautions, verifier)
+        self.gradient = BatchGradient(model, options, self.choice, self.request, self._peers, precautions, verifier)
         self.has_begun = True
         return self
 

@@ -8,8 +8,7 @@
 4. An audit that cannot be made permits nothing. The fast path waits unless an earlier audit covers the batch, and
    microbatches rely on their gradient check. That check is repeated, also if the audit fits only one microbatch.
 5. Only a part of a large batch is audited in the first batches under a budget, or if the first update alone has made
-   the audit due (a *routine* audit). The same holds in an evaluation until its first regular audit, since most
-   evaluations are short.
+   the audit due (a *routine* audit).
 6. Under ``audit=None``, skipping is still compared on four samples whenever its check has passed.
 7. Where `real_run` allows it, the real attempt is compared, so that the batch runs twice and not three times.
 8. If a batch raises with some features and runs without them, those features wait for audits at growing intervals.
@@ -40,7 +39,6 @@ from wavelet.engine.runner.ranks.peers import Peers
 from wavelet.model.program import Program
 from wavelet.optimizations.microbatches.retry import Retry
 from wavelet.optimizations.microbatches.split import NOT_FASTER
-from wavelet.safety.checks.history import FIRST_REGULAR_AUDIT
 from wavelet.safety.state.rehearsal import CheckClock
 from wavelet.waves.schedules import Audit, Schedule
 
@@ -140,7 +138,7 @@ class BatchAudit:
         self._remedies: dict[Feature, str] = {}
         self._traits: tuple[BatchChoice, set[str]] | None = None  # the last choice, and the data's traits under it
         self._has_new_program = False
-        self._may_compare_real_run = context.tuning.purpose.has_gradient and not self._is_off  # tried only once
+        self._may_compare_real_run = not self._is_off  # tried only once
         self._has_asked_for_check = False
         self._obstacle = ""  # why the audit was inconclusive
         self._lacks_room = False  # whether that obstacle is the budget
@@ -340,9 +338,7 @@ class BatchAudit:
         if self._is_off:
             return _FEW_SAMPLES
         is_start_under_budget = choice.room is not None and record.timing.num_batches < _START
-        may_be_short = self._context.tuning.purpose.is_usually_short and record.timing.num_batches < FIRST_REGULAR_AUDIT
-        is_start = is_start_under_budget or may_be_short
-        is_brief = self._is_routine or (is_start and self._context.tuning.audit == "auto")
+        is_brief = self._is_routine or (is_start_under_budget and self._context.tuning.audit == "auto")
         return parts.samples_in_time(self._context, choice) if is_brief else None
 
     def _traits_of(self, choice: BatchChoice) -> set[str]:
@@ -417,7 +413,7 @@ class BatchAudit:
         if raised:
             record.note_inconclusive(None)
         elif self._passed is not None:
-            if record.timing.num_batches == 0 and setting == "auto" and self._context.tuning.purpose.has_gradient:
+            if record.timing.num_batches == 0 and setting == "auto":
                 record.note_first_weights(fingerprint_of_weights(self._context.model))
             record.note_pass(self._passed, period)
         elif self._obstacle:

@@ -184,8 +184,7 @@ class BatchComparison:
         if not outcome.is_finite:
             raise Inconclusive("the plain loop's loss or gradient is not finite")
         # After the first audit, the samples may have been learned.
-        needs_gradient = self._record.last is None and self._context.tuning.purpose.has_gradient
-        if needs_gradient and not norm_of(outcome.gradient):
+        if self._record.last is None and not norm_of(outcome.gradient):
             raise Inconclusive("the plain loop has no gradient to compare")
         if part is None:
             self.share = 1.0

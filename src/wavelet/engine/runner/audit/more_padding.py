@@ -92,7 +92,7 @@ def _first_fault(audited: Attempt, rows: Rows, context: BatchContext, norm: floa
     """Compare these samples. Raises `Inconclusive`, or whatever they make the loss or an attempt raise."""
     baseline = Baseline(audited.workspace, audited.request, rows.batch, context.sides_of)
     plain = baseline.reference.outcome
-    lacks_gradient = context.tuning.purpose.has_gradient and norm_of(plain.gradient) <= LEAST_GRADIENT * norm
+    lacks_gradient = norm_of(plain.gradient) <= LEAST_GRADIENT * norm
     if not plain.is_finite or lacks_gradient:
         raise Inconclusive("the samples have no gradient to compare")
     ledger = audited.choice.ledger

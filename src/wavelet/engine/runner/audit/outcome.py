@@ -23,8 +23,6 @@ LOSS = "loss"
 """Two of the names under which `differences` returns errors."""
 STATE = "value of "
 """The prefix of the names under which `differences` returns the errors of the user's variables."""
-ARBITRARY = "the arbitrary entries of an evaluation's result"
-"""The name of an output that is not compared. It has a mask for each tensor of the only other output."""
 
 _SMALL = 1e-2
 """A loss or a statistic may be what is left of larger terms, so below this size differences count absolutely."""
@@ -107,10 +105,7 @@ def differences(
     if found.has_stand_ins and needs_padding(wanted.outputs):
         paddings = ()
     for name, output in wanted.outputs.items():
-        if name == ARBITRARY:
-            continue
-        compared = _with_zeros_at(found.outputs.get(ARBITRARY, ()), output)
-        error = _largest_error(found.outputs.get(name, ()), compared, paddings, has_stand_ins=found.has_stand_ins)
+        error = _largest_error(found.outputs.get(name, ()), output, paddings, has_stand_ins=found.has_stand_ins)
         errors[f"output {name!r}"] = error / _NOT_AVERAGED
     errors |= _errors_of_kept_values(found, wanted, paddings)
     # NaN is the worst error of all, but compares as false with any.
@@ -127,17 +122,6 @@ def unequal_kept_values(first: BatchOutcome, second: BatchOutcome, paddings: Seq
     """Return the names of the kept values that differ at all between two runs with the same features."""
     errors = _errors_of_kept_values(first, second, [*paddings, *first.paddings])
     return {name for name, error in errors.items() if error != 0}
-
-
-def _with_zeros_at(masks: Sequence[Kept], tensors: Sequence[Kept]) -> list[Kept]:
-    """Give the reference's first tensors the zeros that the audited run has put at its arbitrary entries."""
-
-    def with_zeros(mask: Kept, tensor: Kept) -> Tensor:
-        is_arbitrary, values = mask(), tensor()
-        return values.masked_fill(is_arbitrary, 0) if is_arbitrary.shape == values.shape else values
-
-    masked = [partial(with_zeros, mask, tensor) for mask, tensor in zip(masks, tensors, strict=False)]
-    return [*masked, *tensors[len(masked) :]]
 
 
 def _errors_of_kept_values(found: BatchOutcome, wanted: BatchOutcome, paddings: Sequence[Tensor]) -> dict[str, float]:

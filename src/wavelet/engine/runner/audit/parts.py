@@ -75,9 +75,7 @@ def samples_in_time(context: BatchContext, choice: BatchChoice) -> int | None:
     if not isinstance(context.rows, Rows):
         return None
     elements = _BRIEF_WORK / measured.per_element if measured else _BRIEF_ELEMENTS
-    share = _BRIEF_SHARE
-    if not context.tuning.purpose.is_usually_short:
-        share = max(share, elements / max(1, context.elements))
+    share = max(_BRIEF_SHARE, elements / max(1, context.elements))
     return max(2, int(share * context.rows.size)) if share < 1 else None
 
 

@@ -135,8 +135,7 @@ def run_plainly(
                 delegate(scaled.backward)
                 gradient = projection_of(trained)
             else:
-                has_gradient = workspace.options.tuning.purpose.has_gradient
-                gradient = projector(model.module, graph)(scaled) if has_gradient else {}
+                gradient = projector(model.module, graph)(scaled)
         # Buffers and attributes are read after the backward, since a recomputation may have changed them.
         buffers = kept(buffers_of(model), results)
         attributes = kept_attributes(state.changes(), results)

@@ -23,7 +23,6 @@ from wavelet.engine.runner.choosing.precision_advice import PrecisionAdvice
 from wavelet.engine.runner.choosing.scheduler import Scheduler
 from wavelet.engine.runner.choosing.split_chooser import SplitChooser
 from wavelet.engine.runner.context import BatchContext
-from wavelet.engine.runner.effects.guard import guard_of
 from wavelet.engine.runner.features.interface import AttemptFeature, SecondWave
 from wavelet.engine.runner.features.microbatches import Microbatches
 from wavelet.engine.runner.features.rewritten import RewrittenOperators
@@ -77,8 +76,6 @@ class Chooser:
             loss then passes through DDP, just before the backward.
     """
 
-    path_type = FastPath
-
     def __init__(
         self,
         model: Model,
@@ -93,7 +90,6 @@ class Chooser:
         self._model = model
         self._options = options
         self._shortcuts: Shortcuts = first._shortcuts if first else Shortcuts()
-        self._guard = guard_of(options.loss)
         self._has_warned_of_calls = False
         self._advice = PrecisionAdvice(model)
         self._feature_verdicts: dict[type[AttemptFeature], ByKind[Any]] = (
@@ -103,7 +99,7 @@ class Chooser:
         self.verdicts: ByKind[Verdict] = ByKind(Verdict) if verdicts is None else verdicts
         skip_verdicts = first.fast_paths.verdicts if first else ByKind(SkipVerdict)
         self.fast_paths: FastPaths = FastPaths(
-            model, device, options, skip_verdicts, self.verdicts, is_bounded=is_bounded, path_type=self.path_type
+            model, device, options, skip_verdicts, self.verdicts, is_bounded=is_bounded
         )
         self.splits = SplitChooser(model, device, options, self.verdicts, self.fast_paths)
         self.splitter = self.splits.splitter
@@ -116,11 +112,9 @@ class Chooser:
 
     def shortcut(self, context: BatchContext) -> BatchChoice | None:
         """Return the choice of the plain loop if the batch needs no closer look, or else None."""
-        refusal = None
-        if self._takes_shortcuts:
-            refusal = TOO_SMALL if self.fast_paths.is_tiny(context) else self._plain_like_earlier(context)
-        if self._guard is not None:
-            refusal = self._guard.begin_choice(context, refusal, has_budget=self._options.memory_limit is not None)
+        if not self._takes_shortcuts:
+            return None
+        refusal = TOO_SMALL if self.fast_paths.is_tiny(context) else self._plain_like_earlier(context)
         return None if refusal is None else BatchChoice.shortcut(context.batch, refusal)
 
     def choose(self, context: BatchContext, retry: Retry, limit: CheckLimit | None = None) -> BatchChoice:
@@ -148,10 +142,7 @@ class Chooser:
         is_plain = not features and not retry.refusals
         if split.refusal and is_plain and _will_stay_whole(split, verdict) and is_lasting(fast.unskipped):
             self._shortcuts.add(context, split.refusal._replace(text=split.reason))
-        choice = BatchChoice(split, schedule, verdict, features, refusals=refusals)
-        if self._guard is not None:
-            self._guard.end_choice(context, choice)
-        return choice
+        return BatchChoice(split, schedule, verdict, features, refusals=refusals)
 
     def in_order(
         self, split: Split, schedule: Schedule, fast: FastPath | None, listed: Sequence[AttemptFeature] = ()
@@ -202,8 +193,6 @@ class Chooser:
             return _COMPILED
         if _has_too_many_kinds(context, self.verdicts):
             return _TOO_MANY_KINDS
-        if self._guard is not None and (refusal := self._guard.refusal(context)):
-            return refusal
         return self._against_repeated_calls()
 
     def state_dict(self) -> dict[str, Any]:
@@ -267,7 +256,7 @@ class Chooser:
     def _against_repeated_calls(self) -> Refusal | None:
         """Return a refusal if a call of the loss cannot be undone, unless the options need several. Warn once."""
         search = self._model.last_search.search
-        if self._guard is None and (name := iterator_in(search(self._options.loss, self._model.tree))):
+        if name := iterator_in(search(self._options.loss, self._model.tree)):
             text = f"the loss uses the iterator {name!r}, which cannot be rewound"
             remedy = "Take its items outside the loss, and add them to the batch"
         elif self._model.need_for_one_call is not None:

@@ -140,9 +140,7 @@ class FastPaths:
         split_verdicts: ByKind[Verdict],
         *,
         is_bounded: bool,
-        path_type: type[FastPath],
     ) -> None:
-        self._path_type = path_type
         self._split_verdicts = split_verdicts
         self._model = model
         self._options = options
@@ -157,7 +155,6 @@ class FastPaths:
             model.others,
             precision,
             has_one_forward=True,
-            may_write_own_tensors=not options.tuning.purpose.has_gradient,
         )
         self.verdicts = verdicts
 
@@ -238,19 +235,6 @@ class FastPaths:
         with self._model.without_ddp():
             return self.skipper.check(request)
 
-    def cost_of_forward(self, context: BatchContext, path: FastPath) -> cost.Cost | Refusal:
-        """Return what the plain forward of an evaluation costs, or why a check cannot run that forward."""
-        verdict = path.verdict
-        has_no_check_for_skipping = self.against_skipping(context) is not None
-        is_due = verdict.refusal is None or (has_no_check_for_skipping and verdict.checks.is_due)
-        if verdict.forward is None and is_due:
-            self.skipper.measure(SkipRequest(context.batch, context.rows, self._gain(context), path, context.number))
-        if has_no_check_for_skipping:
-            verdict.checks.count_batch()
-        outcome = verdict.forward or verdict.refusal
-        assert outcome is not None
-        return outcome
-
     def choose(self, context: BatchContext, split: Split, retry: Retry) -> FastChoice:
         """Return a batch's fast path, with skipping if that is allowed and pays."""
         if split.is_forced or retry.cause is not None:
@@ -308,7 +292,6 @@ class FastPaths:
             lambda: context.padding,
             self.verdicts[context.kind],
             counts_host_time,
-            context.tuning.purpose,
             arithmetic_of(self._model, self._options),
         )
 
@@ -367,7 +350,7 @@ class FastPaths:
             return FastChoice(refusals=refusals)
 
         sharded = self._model.sharded_modules()
-        path = self._path_type(
+        path = FastPath(
             verdict,
             parts,
             context.sides_of,

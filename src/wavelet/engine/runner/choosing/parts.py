@@ -31,7 +31,7 @@ OF_SKIPPING = TOKENS, SELECTION, CHUNKS, PREFIXES, FUSED_HEADS, QUANTIZED, PACKE
 ONLY_ON_CPU = Refusal(Code.SLOWER_ON_GPU, "it runs only on a CPU")
 TOO_SMALL = Refusal(Code.TOO_SMALL, "the forward is too small to pay for its host time")
 NOTHING_TO_DO = {
-    PREFIXES: "the samples have too few first tokens in common (an evaluation needs half of all tokens)",
+    PREFIXES: "the samples have too few first tokens in common",
     CHUNKS: "the loss has no cross-entropy over a large head",
     PACKED_ATTENTION: "no attention has had padded tokens in a form that it can keep packed",
     DROPOUT: "no dropout with a rate above zero has had a large input",

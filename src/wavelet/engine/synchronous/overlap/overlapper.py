@@ -27,7 +27,6 @@ from wavelet.devices import Cpu, make_streams
 from wavelet.engine.runner.attempts.shares import GradientRequest, Shares
 from wavelet.engine.runner.choosing.choice import MAX_KINDS, BatchChoice
 from wavelet.engine.runner.context import BatchContext
-from wavelet.engine.runner.effects.signals import HandlersOverdue
 from wavelet.engine.runner.loss import arithmetic_of
 from wavelet.engine.runner.ranks.peers import Peers
 from wavelet.engine.runner.runner import Runner
@@ -165,9 +164,6 @@ class Overlapper:
             if len(chosen) > 1 and verdict.audits.is_due:
                 self._audit(verdict, chosen[:2], first)
             return self._run_chosen(chosen, described, first) if chosen else []
-        except HandlersOverdue as overdue:
-            overdue.run_handlers()
-            return []
         except (NoProgressError, WaveletWarning):  # the user may have made warnings errors
             raise
         except Exception as error:

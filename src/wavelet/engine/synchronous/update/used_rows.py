@@ -25,7 +25,7 @@ from wavelet._utils._torch.optimizers import has_observed_step
 from wavelet._utils._torch.tensors import is_plain_memory, storage_id
 from wavelet.devices.zeros import resizable_zeros_like
 from wavelet.engine.optimizers import members
-from wavelet.engine.optimizers.optimizer_step import FUSED, is_fused
+from wavelet.engine.optimizers.optimizer_step import FUSED, MOMENTS, is_fused
 
 MIN_ELEMENTS = 2**22
 """The smallest eligible table. At this size, finding and updating 5% of the rows takes as long as the dense update."""
@@ -35,7 +35,6 @@ _NUM_SAMPLED = 256
 """The rows sampled to find out cheaply whether too many are used, as in a table that is also the output layer."""
 _VECTOR = 16
 """The most floats in a SIMD vector. Rows must be whole vectors, as the fused kernel may round a remainder otherwise."""
-_MOMENTS = "exp_avg", "exp_avg_sq", "max_exp_avg_sq"
 
 
 class UsedRowsOfTable(NamedTuple):
@@ -55,7 +54,7 @@ class UsedRowsOfTable(NamedTuple):
         copied.grad = self._select(self.table.grad)
         state = self.optimizer.state[self.table]
         num_steps = float(state.get("step", 0))
-        copied_state = {name: self._select(value) if name in _MOMENTS else value for name, value in state.items()}
+        copied_state = {name: self._select(value) if name in MOMENTS else value for name, value in state.items()}
         has_finished = False
         try:
             self.optimizer.state[copied] = copied_state
@@ -84,8 +83,8 @@ class UsedRowsOfTable(NamedTuple):
         state = self.optimizer.state[self.table]
         for name, value in copied_state.items():
             if name not in state:
-                state[name] = resizable_zeros_like(self.table) if name in _MOMENTS else value
-            if name in _MOMENTS:
+                state[name] = resizable_zeros_like(self.table) if name in MOMENTS else value
+            if name in MOMENTS:
                 state[name].index_copy_(0, self.rows, value)
 
 
@@ -109,7 +108,7 @@ def find_used_rows(optimizer: Optimizer, tables: Sequence[nn.Parameter]) -> list
         if group["params"][position] is not table:
             continue
         state = member.state.get(table, {})
-        tensors = [table.grad, *(state[name] for name in _MOMENTS if name in state)]
+        tensors = [table.grad, *(state[name] for name in MOMENTS if name in state)]
         if not all(_has_plain_rows(tensor, table) for tensor in (table, *tensors)):
             continue
         if _only_decays_unused_rows(member, group) and (rows := _few_nonzero_rows(tensors)) is not None:

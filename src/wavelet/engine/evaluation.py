@@ -1,0 +1,81 @@
+"""Evaluates batches with skipping and the fast kernels, for the `Evaluator`, the trainers and the commands."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+from wavelet.engine.common.options import Tuning
+from wavelet.tape.adoption import Adopter
+from wavelet.tape.forward import Switches
+from wavelet.tape.savings import Savings
+from wavelet.tape.scopes import Scope, leave_alone, on_this_thread
+from wavelet.waves.schedules import Schedule
+from wavelet.waves.schedules.whole import whole_batch
+
+_SWITCHES = "skip", "chunk_loss", "channels_last", "fast_attention", "fast_products", "fast_convolutions"
+_NOT_WANTED = "the options leave skipping and all kernels off"
+
+
+class FastEvaluation:
+    """Optimizes each model that is called within `batch`.
+
+    Args:
+        options: The arguments of an engine. What they turn off in training stays off.
+
+    Attributes:
+        savings: The counts of the last batch, or None before the first. They grow while its lazy results are read.
+    """
+
+    def __init__(self, options: Mapping[str, Any]) -> None:
+        self._switches = _switches_of(options)
+        self._adopter: Adopter | None = None
+        self.savings: Savings | None = None
+
+    @property
+    def schedule(self) -> Schedule:
+        """How the last batch ran, and why."""
+        if self.savings is None:
+            return Schedule("undecided")
+        return whole_batch(self.savings) if self._switches else Schedule("serial", reason=_NOT_WANTED)
+
+    def scope(self, savings: Savings) -> Scope:
+        """Return a scope that optimizes models, and counts in ``savings``."""
+        if self._switches is None:
+            return leave_alone
+        self._adopter = self._adopter or Adopter(self._switches)
+        return partial(self._adopter.claim, savings)
+
+    @contextmanager
+    def batch(self) -> Iterator[None]:
+        """Surround the user's code for one batch, or for a whole pass."""
+        savings = self.savings = Savings()
+        with on_this_thread(self.scope(savings)):
+            yield
+
+    def close(self) -> None:
+        """Restore torch and release the memory that is kept for reuse, until the next batch."""
+        self._adopter = None
+
+
+def _switches_of(options: Mapping[str, Any]) -> Switches | None:
+    """Dropout keeps torch's masks, so that an evaluation leaves the plain loop's random state."""
+    tuning = Tuning.of(
+        options.get("microbatches"),
+        options.get("trim", True),
+        fused=None,
+        all_threads=True,
+        split=None,
+        divide=bool(options.get("divide", True)),
+        is_plain=options.get("waves") == 1,
+        bounded=options.get("budget") is not None,
+        **{name: options[name] for name in _SWITCHES if name in options},
+    )
+    settings: dict[str, Any] = {name: tuning.is_on(name) for name in _SWITCHES}
+    if not any(settings.values()):
+        return None
+    if tuning.skip:
+        settings["skip"] = options.get("skip")  # on a GPU only if the user has asked for it
+    return Switches(fast_dropout=False, **settings)

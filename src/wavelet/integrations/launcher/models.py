@@ -1,0 +1,76 @@
+"""Optimizes each model of a script from its first call on, and gives the script the faster update."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from wavelet._utils._torch.optimizers import add_step_listener, remove_step_listener
+from wavelet.integrations.launcher.update import FUSED_ADAM
+from wavelet.integrations.summary import SUMMARY
+from wavelet.tape.adoption import Adopter
+from wavelet.tape.forward import ModelState, Switches
+from wavelet.tape.savings import Savings
+from wavelet.tape.scopes import Claim, in_this_process, leave_alone
+from wavelet.waves.schedules import Schedule
+from wavelet.waves.schedules.whole import whole_batch
+
+_NOT_WANTED = "fast evaluation is turned off"
+
+
+class ScriptModels:
+    """The launcher's scope. A call is an evaluation if it has no gradient and its module is in evaluation mode.
+
+    Args:
+        fast_evaluation: Whether evaluations are optimized too.
+        on_training: Called for each forward with a gradient, and for each step of an optimizer.
+    """
+
+    def __init__(self, *, fast_evaluation: bool, on_training: Callable[[], None]) -> None:
+        self._has_fast_evaluation, self._on_training = fast_evaluation, on_training
+        self._training, self._evaluation = Savings(), Savings()
+        self._before_last_step = Savings()
+        self._has_stepped = False
+        self._adopter: Adopter | None = None
+
+    @property
+    def last_schedule(self) -> Schedule | None:
+        """How the forwards for the last update ran, or None before the first."""
+        last = self._training - self._before_last_step
+        return whole_batch(last) if last.forwards or last.unoptimized else None
+
+    @contextmanager
+    def optimized(self) -> Iterator[None]:
+        """Surround the life of the launcher's patch."""
+        SUMMARY.watch(training=self._training, evaluation=self._evaluation)
+        self._adopter = Adopter(Switches())
+        add_step_listener(self._note_step)
+        try:
+            with in_this_process(self._claim), FUSED_ADAM.applied():
+                yield
+        finally:
+            remove_step_listener(self._note_step)
+            self._adopter = None
+
+    def _claim(self, module: nn.Module, marked: ModelState | None) -> Claim | None:
+        if marked is not None or self._adopter is None:
+            return leave_alone(module, marked)
+        is_training = module.training or torch.is_grad_enabled()
+        claim = self._adopter.claim(self._training if is_training else self._evaluation, module, None)
+        if claim is None:
+            return None
+        if not is_training:
+            return claim if self._has_fast_evaluation else claim._replace(obstacle=_NOT_WANTED)
+        if torch.is_grad_enabled():
+            self._on_training()
+        if self._has_stepped:
+            self._before_last_step, self._has_stepped = self._training + Savings(), False
+        return claim
+
+    def _note_step(self, _optimizer: Optimizer, _has_closure: bool) -> None:
+        self._has_stepped = True
+        self._on_training()

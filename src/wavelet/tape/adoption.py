@@ -1,0 +1,49 @@
+"""Optimizes the models that a front end meets, each from its first call on."""
+
+from __future__ import annotations
+
+from torch import nn
+from torch.utils.weak import WeakIdKeyDictionary
+
+from wavelet.devices.allocator import MemoryReuse, install_from_environment
+from wavelet.model.compiling import has_compiled_parts
+from wavelet.tape.forward import ModelState, Switches
+from wavelet.tape.optimize import keep_patched, new_state
+from wavelet.tape.savings import Savings
+from wavelet.tape.scopes import Claim
+
+_COMPILED = "the model is compiled"
+
+
+class Adopter:
+    """Keeps the states of models that are not marked, so that their copies and pickles have nothing of Wavelet's.
+
+    Torch stays patched while it lives. The pool allocator is used from its first model with weights on the CPU on.
+    """
+
+    def __init__(self, switches: Switches) -> None:
+        self._switches = switches
+        self._adopted = WeakIdKeyDictionary()  # each module's state and obstacle, or None if it has no weights
+        self._reuse = MemoryReuse()
+        keep_patched(self)
+
+    def claim(self, savings: Savings, module: nn.Module, marked: ModelState | None) -> Claim | None:
+        """With ``savings`` bound, this is a `Scope`. A marked model keeps the options that the user has given it."""
+        if marked is not None:
+            return Claim(marked, savings)
+        if module not in self._adopted:
+            self._adopt(module)
+        adopted = self._adopted[module]
+        return None if adopted is None else Claim(adopted[0], savings, adopted[1])
+
+    def _adopt(self, model: nn.Module) -> None:
+        weights = list(model.parameters())
+        if not weights:  # such as a loss, a metric or a transform
+            self._adopted[model] = None
+            return
+        adopted = new_state(model, self._switches), _COMPILED if has_compiled_parts(model) else ""
+        for module in model.modules():
+            self._adopted[module] = None if next(module.parameters(), None) is None else adopted
+        if weights[0].is_cpu:
+            install_from_environment()
+            self._reuse.start(weights)

@@ -1,0 +1,31 @@
+"""Describes a batch whose code has run once, on optimized models."""
+
+from __future__ import annotations
+
+from wavelet.tape.savings import Savings
+from wavelet.waves.schedules.optimizations import Optimization
+from wavelet.waves.schedules.schedule import Schedule
+
+_NO_MODEL = "no model was called outside of compiled code, an engine or another optimized forward"
+_AGAINST_REPLAYS = "If that line need not read the padding, select the real tokens first."
+
+
+def whole_batch(savings: Savings) -> Schedule:
+    """Return the schedule of a batch with these counts."""
+    causes = [*(f"{cause} has read the padding" for cause in savings.replays), *savings.unskipped]
+    if not savings.forwards:  # beside an optimized model, a small head is no loss
+        causes += savings.unoptimized or [_NO_MODEL]
+    reason = "; ".join(causes)
+    skips = savings.computed < 1
+    listed = [Optimization(name, is_on=True) for name in savings.kernels]
+    if skips or reason:
+        remedy = _AGAINST_REPLAYS if savings.replays else ""
+        listed.insert(0, Optimization("skipping", True) if skips else Optimization("skipping", False, reason, remedy))
+    return Schedule(
+        "serial",
+        trimmed=skips,
+        reason=reason,
+        computed=savings.computed,
+        rewritten=tuple(savings.kernels),
+        optimizations=tuple(listed),
+    )

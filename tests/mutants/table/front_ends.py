@@ -1,0 +1,66 @@
+"""The guards with which the launcher and the evaluator optimize models that are not theirs."""
+
+from ..mutant import Mutant
+
+MODELS = "tests/integrations/launcher/test_models.py"
+UPDATE = "tests/integrations/launcher/test_update.py"
+EVALUATOR = "tests/engine/test_evaluator.py"
+
+MUTANTS = [
+    Mutant(
+        "scope-of-engines-step",
+        "engine/wavelet.py",
+        "with on_this_thread(leave_alone):\n            return self.runtime.step(batch)",
+        "if True:\n            return self.runtime.step(batch)",
+        f"{MODELS}::test_an_engine_of_the_scripts_has_the_same_bits[{{'waves': 1}}]",
+    ),
+    Mutant(
+        "scope-of-engines-model",
+        "engine/wavelet.py",
+        "ModelScope(model, leave_alone)",
+        "ModelScope(nn.Module(), leave_alone)",
+        f"{MODELS}::test_an_engine_of_the_scripts_has_the_same_bits[{{'waves': 1}}]",
+    ),
+    Mutant(
+        "scope-inside-engine",
+        "tape/scopes.py",
+        "outer if outer is leave_alone else scope",
+        "scope",
+        f"{EVALUATOR}::test_an_evaluator_inside_a_loss_gives_the_plain_result",
+    ),
+    Mutant(
+        "tape-shared-by-threads",
+        "tape/forward.py",
+        "len(self._callers) > 1",
+        "False",
+        f"{EVALUATOR}::test_threads_that_share_a_model_get_the_plain_results_without_lazy_tensors",
+    ),
+    Mutant(
+        "tape-inference-weights",
+        "tape/optimize.py",
+        "with torch.inference_mode(weight.is_inference()):",
+        "if True:",
+        f"{MODELS}::test_pretrained_weights_can_be_trained_after_a_first_call_in_inference_mode",
+    ),
+    Mutant(
+        "launcher-first-pass",
+        "integrations/launcher/models.py",
+        "module.training or torch.is_grad_enabled()",
+        "torch.is_grad_enabled()",
+        f"{MODELS}::test_a_first_pass_without_gradients_has_the_dropout_masks_of_the_second[False]",
+    ),
+    Mutant(
+        "launcher-fused-strides",
+        "integrations/launcher/update.py",
+        " and suits_fused_kernel(*group)",
+        "",
+        f"{UPDATE}::test_complex_weights_and_those_with_gaps_keep_torchs_loop",
+    ),
+    Mutant(
+        "launcher-fused-version",
+        "integrations/launcher/update.py",
+        "torch.autograd.graph.increment_version(tensors[0])",
+        "pass",
+        f"{UPDATE}::test_a_backward_through_updated_weights_still_raises",
+    ),
+]
