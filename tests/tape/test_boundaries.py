@@ -88,7 +88,7 @@ def test_constructors_in_cpp_get_true_values():
 
 
 def test_a_transform_of_an_output_that_would_lose_its_gradient_is_refused():
-    with pytest.raises(wavelet.LazyTensorError, match=r"C\+\+ code passes .* model, skip=False"):
+    with pytest.raises(wavelet.LazyTensorError, match=r"C\+\+ code passes .*model, skip=False"):
         torch.vmap(torch.sin)(run(wavelet.optimize(Encoder())))
 
 

@@ -110,7 +110,7 @@ def test_a_late_hook_that_cannot_see_the_whole_gradient_is_refused(loss, add_hoo
     outputs = run(wavelet.optimize(Encoder()))
     value = loss(outputs)
     add_hook(outputs)
-    with pytest.raises(wavelet.LazyTensorError, match=f"{cause}.* Pass skip=False"):
+    with pytest.raises(wavelet.LazyTensorError, match=f"{cause}.*model, skip=False"):
         value.backward()
 
 

@@ -159,8 +159,13 @@ def test_a_first_pass_without_gradients_has_the_dropout_masks_of_the_second(fast
         torch.testing.assert_close(pooled(model, texts()), first)
 
 
-def test_evaluation_can_be_left_to_torch(summary):
-    model = Text().eval()
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_evaluation_can_be_left_to_torch(summary, is_wrapped):
+    class Wrapper(nn.Sequential):
+        def forward(self, *inputs):
+            return self[0](*inputs)
+
+    model = Wrapper(Text().eval(), nn.MSELoss()) if is_wrapped else Text().eval()
     with wavelet.patch(fast_evaluation=False), torch.no_grad():
         found = logits(model, texts())
     assert type(found) is torch.Tensor

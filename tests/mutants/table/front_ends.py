@@ -45,8 +45,8 @@ MUTANTS = [
     Mutant(
         "launcher-first-pass",
         "integrations/launcher/models.py",
-        "module.training or torch.is_grad_enabled()",
-        "torch.is_grad_enabled()",
+        " or _is_in_training_mode(module)",
+        "",
         f"{MODELS}::test_a_first_pass_without_gradients_has_the_dropout_masks_of_the_second[False]",
     ),
     Mutant(

@@ -9,6 +9,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
+from wavelet._utils._torch.modules import parameter_table
 from wavelet._utils._torch.optimizers import add_step_listener, remove_step_listener
 from wavelet.integrations.launcher.update import FUSED_ADAM
 from wavelet.integrations.summary import SUMMARY
@@ -23,7 +24,7 @@ _NOT_WANTED = "fast evaluation is turned off"
 
 
 class ScriptModels:
-    """The launcher's scope. A call is an evaluation if it has no gradient and its module is in evaluation mode.
+    """The launcher's scope. A call is an evaluation if it has no gradient and its layers are in evaluation mode.
 
     Args:
         fast_evaluation: Whether evaluations are optimized too.
@@ -59,7 +60,7 @@ class ScriptModels:
     def _claim(self, module: nn.Module, marked: ModelState | None) -> Claim | None:
         if marked is not None or self._adopter is None:
             return leave_alone(module, marked)
-        is_training = module.training or torch.is_grad_enabled()
+        is_training = torch.is_grad_enabled() or _is_in_training_mode(module)
         claim = self._adopter.claim(self._training if is_training else self._evaluation, module, None)
         if claim is None:
             return None
@@ -74,3 +75,8 @@ class ScriptModels:
     def _note_step(self, _optimizer: Optimizer, _has_closure: bool) -> None:
         self._has_stepped = True
         self._on_training()
+
+
+def _is_in_training_mode(module: nn.Module) -> bool:
+    """The layers decide, since a loss that wraps a model may stay in training mode while that is evaluated."""
+    return module.training and any(layer.training for layer in module.modules() if parameter_table(layer))
