@@ -58,7 +58,7 @@ def test_all_are_used_and_then_restored(large_models):
     before = patchable()
     used = train("synchronous", fails=False) | train("predicted", fails=False)
     for_ranks = {"collectives", "lookups", "ddp calls"}
-    for_others = {*for_ranks, "activations", "fabric", "scripts", "draws", "tape"}
+    for_others = {*for_ranks, "activations", "fabric", "scripts", "draws", "tape", "first call", "fused adam"}
     assert used - {"fabric", "draws"} == PATCHES.keys() - for_others
     assert patchable() == before
     for update in ("synchronous", "predicted"):

@@ -11,6 +11,7 @@ import pytest
 import torch
 from torch import nn
 from torch.nn import functional as F
+from torch.utils.checkpoint import checkpoint
 
 import wavelet
 from tests.engine.test_evaluator import convolutional, images
@@ -148,6 +149,20 @@ def test_pretrained_weights_can_be_trained_after_a_first_call_in_inference_mode(
     own_loop(plain, classify)
     assert not any(weight.is_inference() for weight in model.parameters())
     torch.testing.assert_close(model.state_dict(), plain.state_dict())
+
+
+@pytest.mark.parametrize("is_reentrant", [True, False])
+def test_the_first_call_may_be_a_checkpointed_one(is_reentrant):
+    def gradient():
+        batch, model = texts(), nn.Sequential(Text().words, nn.Linear(16, 16), nn.Tanh(), nn.Linear(16, 4))
+        scale = torch.ones((), requires_grad=True)
+        outputs = checkpoint(lambda scale: scale * model(batch["ids"]), scale, use_reentrant=is_reentrant)
+        outputs[batch["attention_mask"].bool()].square().sum().backward()
+        return model[1].weight.grad
+
+    wanted = gradient()
+    with wavelet.patch():
+        torch.testing.assert_close(gradient(), wanted)
 
 
 @pytest.mark.parametrize("fast_evaluation", [True, False])
