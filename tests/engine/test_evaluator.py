@@ -92,8 +92,18 @@ def test_images_get_the_kernels_and_come_back_in_the_usual_layout():
 def test_a_result_for_each_token_has_the_plain_values_at_the_padding_and_says_what_has_read_them(function):
     schedules = evaluated_like_plain(Text().eval(), function, map(texts, range(3)))
     assert not any(skipping_in(schedules))
-    assert "has read the padding" in str(schedules[0])
+    assert "the padding was computed for" in str(schedules[0])
     assert "skipping: off, because replays have paused" in schedules[2].explain()
+
+
+def test_results_that_are_kept_pause_the_skipping_at_their_second_replay():
+    model, kept, skipping = Text().eval(), [], []
+    with wavelet.Evaluator(model, logits) as evaluator:
+        for seed in range(14):
+            kept.append(evaluator(texts(seed)))
+            skipping.append("paused" not in evaluator.schedule.reason)
+    assert skipping == [True] * 11 + [False] * 3
+    torch.testing.assert_close(kept, [logits(model, texts(seed)) for seed in range(14)])
 
 
 def test_the_real_tokens_of_such_a_result_need_no_replay():

@@ -1,5 +1,7 @@
 """Code that does not ask ``__torch_function__`` gets the true tensor, or an error that names the switch."""
 
+import copy
+
 import pytest
 import torch
 from torch import nn
@@ -150,6 +152,19 @@ def test_ddp_finds_the_graph_of_the_rows(group_of_one, option, loss):
         return gradients(model)
 
     assert_same(program, lambda: WithUnusedHead(option == "find_unused_parameters"), replays=loss is of_all)
+
+
+@pytest.mark.parametrize("option", ["find_unused_parameters", "static_graph"])
+def test_so_it_does_if_the_wrapper_itself_is_optimized(group_of_one, option):
+    model = WithUnusedHead(option == "find_unused_parameters")
+    plain = copy.deepcopy(model)
+    wrapped = wavelet.optimize(DistributedDataParallel(model, **{option: True}))
+    for _ in range(3):
+        for side in wrapped, plain:
+            side.zero_grad()
+            of_real(run(side)["outputs"]).backward()
+    torch.testing.assert_close(gradients(model), gradients(plain), rtol=1e-4, atol=1e-4)
+    assert (wavelet.savings(model).computed < 1, wavelet.savings(model).replays) == (True, {})
 
 
 def test_a_collective_gets_an_embedding_that_has_a_gradient(group_of_one):

@@ -97,3 +97,12 @@ def test_a_few_padding_tokens_round_the_rows_where_each_shape_is_compiled(monkey
         return gradients(model, of_real(outputs.float()))
 
     assert_same(program, replays=False, tolerance=3e-2)
+
+
+@pytest.mark.parametrize(("run_length", "is_padding"), [(3, False), (16, True)])
+def test_a_short_run_of_one_id_at_the_end_of_a_block_is_no_padding(run_length, is_padding):
+    ids = torch.arange(4 * 32).view(4, 32) % 7
+    ids[0, -run_length:] = 8
+    model = wavelet.optimize(nn.Sequential(nn.Embedding(9, 8), nn.Linear(8, 8)))
+    model(ids).square().mean()
+    assert bool(wavelet.savings(model).replays) == is_padding

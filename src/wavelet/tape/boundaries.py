@@ -77,6 +77,11 @@ def pass_through_ddp(finish: Callable[[Any], Any], output: Any) -> Any:
     DDP searches the graph behind each output, and then puts a node of its own there, which the backward must reach.
     It gets an empty *anchor* in the place of each lazy tensor, which then depends on what DDP makes of that anchor.
     """
+    with without_mode():  # the wrapper itself may be the optimized module
+        return _pass_anchors(finish, output)
+
+
+def _pass_anchors(finish: Callable[[Any], Any], output: Any) -> Any:
     leaves, structure = tree_flatten(output)
     found = {id(tensor): tensor for tensor in (*leaves, *tensors_for_ddp(output)) if isinstance(tensor, Substitute)}
     if not found:

@@ -49,7 +49,8 @@ class Experience:
         length = 0
         if last is not None and forward_number - last.end < _PATIENCE:
             length = min(_LONGEST_PAUSE, max(_FIRST_PAUSE, _GROWTH * last.length))
-        self._pauses[layer] = _Pause(forward_number + 1 + length, length)
+        start = self.num_forwards if length else forward_number + 1  # a kept output is replayed many forwards later
+        self._pauses[layer] = _Pause(start + length, length)
 
 
 def layer_of(weight: Tensor) -> Hashable:

@@ -34,6 +34,8 @@ _MIN_SAVED_WORK = 2
 """The work that a layer must save for each thread, in `cost.MIN_WORK`, to pay for the rules of its operators."""
 _LOWEST_BIAS = -1e3
 """An additive mask hides the keys at which it is lower than this."""
+_MIN_SHARE_OF_RUNS = 1 / 16
+"""Blocks of text without padding may end in a few equal ids by chance. So little padding would save little, too."""
 _IGNORED_LABEL = -100
 _DTYPES = torch.bool, torch.uint8, torch.int8, torch.int32, torch.int64, torch.float32, torch.float64, *HALVES
 """Those of masks and ids. Some others lack the operators that examine them."""
@@ -193,7 +195,7 @@ def _from_ids(ids: Tensor, padding_ids: frozenset[int]) -> Tensor:
     in_final_run = (ids == ids[:, -1:]).flip(1).cumprod(1).flip(1).bool()
     is_real = torch.ones_like(in_final_run)
     is_real[:, 1:] = ~in_final_run[:, :-1]  # the first of the run may be the end of the text
-    return is_real
+    return is_real if (~is_real).sum() >= _MIN_SHARE_OF_RUNS * is_real.numel() else torch.ones_like(is_real)
 
 
 def _rounded(is_real: Tensor) -> Tensor:

@@ -12,11 +12,13 @@ _AGAINST_REPLAYS = "If that line need not read the padding, select the real toke
 
 def whole_batch(savings: Savings) -> Schedule:
     """Return the schedule of a batch with these counts."""
-    causes = [*(f"{cause} has read the padding" for cause in savings.replays), *savings.unskipped]
+    skips = savings.computed < 1
+    causes = [f"the padding was computed for {cause}" for cause in savings.replays]
+    if not skips:
+        causes += savings.unskipped
     if not savings.forwards:  # beside an optimized model, a small head is no loss
         causes += savings.unoptimized or [_NO_MODEL]
     reason = "; ".join(causes)
-    skips = savings.computed < 1
     listed = [Optimization(name, is_on=True) for name in savings.kernels]
     if skips or reason:
         remedy = _AGAINST_REPLAYS if savings.replays else ""
