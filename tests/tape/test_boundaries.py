@@ -67,6 +67,7 @@ def test_full_backward_hooks_see_torchs_gradients():
 
 
 @pytest.mark.filterwarnings("ignore:`torch.jit.*:DeprecationWarning")
+@pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="torch 2.16 cannot script a module")
 def test_torchscript_gets_true_tensors():
     def program(model):
         unit = torch.jit.CompilationUnit("def pool(hidden):\n    return hidden.sin().mean()\n")

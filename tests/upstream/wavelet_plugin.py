@@ -9,11 +9,9 @@ import random
 import re
 import socket
 import sys
-import time
 from collections import Counter
 from contextlib import ExitStack
 from pathlib import Path
-from types import SimpleNamespace
 from unittest import mock
 
 import numpy
@@ -21,8 +19,7 @@ import pytest
 import torch
 
 import wavelet
-from wavelet.integrations.schedule_log import ScheduleLog
-from wavelet.safety.state import rehearsal
+from wavelet.tape.forward import ForwardPass
 from wavelet.testing import as_large_model
 
 if sys.version_info >= (3, 11):
@@ -97,20 +94,16 @@ class Outcomes:
     def __init__(self, differences):
         self._differences = differences
         self._counts = Counter()
-        self._paths = set()  # that the batches of the current test have taken
+        self._paths = set()  # that the forwards of the current test have taken
 
     def counting(self):
-        """Return a context in which the schedule of each batch is noted."""
+        """Return a context in which each optimized forward is noted."""
 
-        def note(log, schedule, plain_note=ScheduleLog.note):
+        def note(forward, *args, plain_init=ForwardPass.__init__):
+            plain_init(forward, *args)
             self._paths.add("ran")
-            if schedule.microbatches > 1:
-                self._paths.add("split")
-            if schedule.computed < 1:
-                self._paths.add("skipped")
-            plain_note(log, schedule)
 
-        return mock.patch.object(ScheduleLog, "note", note)
+        return mock.patch.object(ForwardPass, "__init__", note)
 
     def reason_for(self, test, error):
         """Return why a test is expected to fail with this error, or None."""
@@ -152,8 +145,7 @@ class Outcomes:
             session.exitstatus = session.exitstatus or pytest.ExitCode.TESTS_FAILED
 
     def pytest_terminal_summary(self, terminalreporter):
-        ran, split, skipped = (self._counts[path] for path in ("ran", "split", "skipped"))
-        terminalreporter.write_line(f"Wavelet ran in {ran} tests, split batches in {split} and skipped in {skipped}.")
+        terminalreporter.write_line(f"Wavelet optimized a model in {self._counts['ran']} tests.")
 
 
 def pytest_addoption(parser):
@@ -163,7 +155,7 @@ def pytest_addoption(parser):
         "--wavelet",
         choices=["large", "on", "off"],
         default="large",
-        help="With 'large', the tiny models of the tests are checked and split as large ones are.",
+        help="With 'large', the tiny models of the tests are optimized as large ones are.",
     )
 
 
@@ -178,8 +170,6 @@ def pytest_configure(config):
     if suite == "trl":
         stack.enter_context(with_defaults_for_a_cpu())
         supply_removed_names(stack)
-    # Some tests replace the clock by a list of times, which the timing of a check must not use up.
-    stack.enter_context(mock.patch.object(rehearsal, "time", SimpleNamespace(perf_counter=time.perf_counter)))
 
     outcomes = Outcomes(tomllib.loads(config.option.expected.read_text(encoding="utf-8")).get(suite, []))
     config.pluginmanager.register(outcomes)
