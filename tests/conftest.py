@@ -27,6 +27,7 @@ from tests.support.optimized import unpatch_torch
 from tests.support.processes import forked_worker, share_servers
 from wavelet import Wavelet
 from wavelet._utils._torch import self_tests
+from wavelet.batch import cost
 from wavelet.devices import cpu
 from wavelet.engine import autotune
 from wavelet.testing import as_large_model
@@ -82,8 +83,9 @@ def _without_earlier_optimized_models():
 
 
 @pytest.fixture
-def large_models():
+def large_models(monkeypatch):
     """Tiny models are scheduled as large ones are."""
+    monkeypatch.setattr(cost, "MIN_WORK", cost.MIN_WORK)  # or undoing a test's own value would bring the zero back
     with as_large_model():
         yield
 
