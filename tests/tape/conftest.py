@@ -2,10 +2,7 @@
 
 import pytest
 
-from wavelet.testing import as_large_model
-
 
 @pytest.fixture(autouse=True)
-def _as_large_model():
-    with as_large_model():
-        yield
+def _as_large_model(large_models):
+    """The shared fixture also undoes a threshold that a test sets by itself."""
