@@ -10,8 +10,6 @@ from types import SimpleNamespace
 
 # Before torch loads OpenMP: threads that wait must not spin, or several test processes on few cores stand still.
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
-# Here and in all processes that tests start, an error in Wavelet's own code is raised and not worked around.
-os.environ["WAVELET_RAISE_FAULTS"] = "1"
 gc.disable()  # until all is collected: imports leave little garbage, and looking for it takes a quarter of their time
 
 import pytest
@@ -126,15 +124,6 @@ def no_thread_left():
     assert not left, f"threads left: {left}"
 
 
-@pytest.fixture(autouse=True)
-def _without_audits(request, monkeypatch):
-    """``@pytest.mark.without_audits(reason)`` makes ``audit=None`` the default; with ``cases``, only for those ids."""
-    marker = request.node.get_closest_marker("without_audits")
-    if marker is None:
-        return
-    assert marker.args, "say why the test needs audits off"
-    if "cases" not in marker.kwargs or request.node.callspec.id in marker.kwargs["cases"]:
-        monkeypatch.setitem(Wavelet.__init__.__kwdefaults__, "audit", None)
 
 
 @pytest.fixture

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from wavelet import _moved
 from wavelet._utils.lazy import export_lazily
 from wavelet._utils.text.warnings import (
     AllocatorWarning,
@@ -86,7 +85,6 @@ __all__ = [
     "unoptimize",
 ]
 
-_moved.install()
 export_lazily(
     __name__,
     AuditError="tape.errors:AuditError",

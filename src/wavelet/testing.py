@@ -12,11 +12,10 @@ __all__ = ["as_large_model"]
 
 @contextmanager
 def as_large_model() -> Iterator[None]:
-    """Lift the size thresholds, so that a tiny model is checked, split and scheduled as the largest ones are.
+    """Lift the size thresholds, so that a tiny model skips, gets the kernels and is split as the largest ones are.
 
-    Use it to test your loss on a miniature of your model. Batches get up to four microbatches, and still run whole
-    where splitting would change the gradient. It makes small models slower. It holds for all threads of this process,
-    so each rank must enter it by itself.
+    Use it to test your loss on a miniature of your model. With ``microbatches="auto"``, batches get up to four. It makes
+    small models slower. It holds for all threads of this process, so each rank must enter it by itself.
 
     ```python
     with wavelet.testing.as_large_model(), wavelet.Wavelet(tiny_model, None, loss) as engine:

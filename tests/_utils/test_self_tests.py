@@ -7,7 +7,7 @@ from torch._dynamo import eval_frame
 from torch.utils import checkpoint
 
 import wavelet
-from tests.optimizations.kernels.convolutional.networks import Network, assert_trains_plainly
+from tests.support.networks import Network, assert_trains_plainly
 from tests.support.texts import Text, assert_plain, next_token, texts
 from tests.support.torch_versions import IS_OLDEST
 from wavelet._utils._torch import interception, self_tests, tensors

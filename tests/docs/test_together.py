@@ -12,7 +12,7 @@ from torch import nn
 
 import wavelet
 from tests.exchange.ranks import run_all
-from tests.optimizations.kernels.convolutional.networks import Network, images
+from tests.support.networks import Network, images
 from tests.support.texts import assert_close, schedule_as_large
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*does not have many workers", "ignore:.*pin_memory")

@@ -11,7 +11,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import wavelet
-from tests.optimizations.kernels.convolutional.networks import WITH_KERNELS
+from tests.support.networks import WITH_KERNELS
 from wavelet.batch import cost
 
 NUM_SEEDS = 100

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from tests.optimizations.kernels.convolutional.networks import WITH_KERNELS
+from tests.support.networks import WITH_KERNELS
 from wavelet.safety.checks.probe import TOLERANCE
 from wavelet.safety.checks.projection import Comparison
 

@@ -17,7 +17,6 @@ class Phase(enum.Enum):
     BUILDING_KERNELS = "building kernels"
     CHECKING = "checking"  # trying an optimization on a few samples
     MEASURING = "measuring"  # measuring the memory of a step
-    AUDITING = "auditing"  # comparing a real batch with the plain loop
     VALIDATING = "validating"  # evaluating the model on the validation data
 
 

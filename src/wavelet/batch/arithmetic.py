@@ -28,18 +28,9 @@ class Arithmetic(NamedTuple):
     casts_weights: bool = False
     has_fast_products: bool = False
 
-    def as_checked(self, *, has_seen_casts: bool) -> Arithmetic:
-        """Add what only a check shows: an autocast inside the forward, which on a CPU is taken for bfloat16."""
-        has_inner_autocast = has_seen_casts and not self.casts_weights
-        return self._replace(dtype=torch.bfloat16, casts_weights=True) if has_inner_autocast else self
-
-    def compiles_each_shape(self) -> bool:
-        """Whether each new shape of a product costs the time and the memory of a compilation."""
-        return processor.current().compiles_each_shape(self.dtype)
-
-    def speed(self, *, is_convolutional: bool, with_kernel: bool) -> float:
-        """Return the speed of the products, as torch computes them or else ``with_kernel``."""
+    def speed(self, *, is_convolutional: bool) -> float:
+        """Return the speed of the products, relative to float32 in torch."""
         cpu = processor.current()
         speed = cpu.product_speed(self.dtype, "conv" if is_convolutional else "matmul")
-        uses_kernel = with_kernel and self.has_fast_products and cpu.has_amx and self.dtype == torch.float32
+        uses_kernel = self.has_fast_products and cpu.has_amx and self.dtype == torch.float32
         return max(speed, _SPEED_OF_SPLIT_PRODUCTS) if uses_kernel else speed

@@ -38,8 +38,6 @@ PER_WEIGHT = 50
 """The work of reading one weight from memory and packing it for a product."""
 PER_CAST = 50
 """The work of making a 16-bit copy of one weight, which under autocast each microbatch does again."""
-CAST_BYTES = 2
-"""The size of such a copy."""
 PER_OPERATOR = 1.3e6
 """The work that a thread of each wave could do, in a forward and its backward, while the host calls one operator.
 An AMD EPYC core does about 80 GFLOPS, and there benchmarks/overhead/host_time finds nearly 20 microseconds, to which
@@ -56,12 +54,8 @@ _THREADS_LIKE_MATRIX_UNIT = 8
 threads, but speeds up no other operator."""
 _MIN_BATCH = 4000
 """The least work of a forward, in `MIN_WORK`. Switching from all threads to two waves costs about 10 ms a batch."""
-_REWRITING = (PER_REWRITTEN - PER_OPERATOR) / MIN_WORK
-"""What skipping adds to the call of an operator, in units of `MIN_WORK`, so that it shrinks with that constant."""
 _CASTING = PER_CAST / MIN_WORK
 """`PER_CAST` in the same units, for the same reason."""
-_AROUND_THE_FORWARD = 250
-"""Choosing and verifying a batch that skips takes the host as long as rewriting so many operators."""
 _ONE_WAVE = 0.25
 """How much slower work is with all threads in one wave than in two waves. About one microbatch runs like that."""
 _FOR_MEMORY = 1.01
@@ -70,28 +64,11 @@ _HALVES_PENALTY = 1.08
 """Without skipping, one or two microbatches save no memory, so they must be this much faster than more."""
 _MAX_CUTS = 64
 """Into how many runs of samples the search divides a batch. More would fit the lengths better, in quadratic time."""
-_SATURATING = 6e7
-"""The mean work per operator and wave's thread from which one wave keeps all threads as busy as two do."""
-_SATURATING_BESIDE_ANOTHER = 1.8e8
-"""`_SATURATING` for whole batches that overlap. Pretrained models gain 6% to 14% at half of it, and 2% at twice it."""
 DOMINANT_SHARE = 2 / 3
 """If one microbatch has more of a batch's work, the other wave is idle for so long that one wave is faster."""
-AS_FAST = 1.05
-"""How much faster an option must be predicted to be for each doubling of its microbatches' size."""
-LEAST_COMPUTED = 0.25
-"""The share of the work that is taken for the best case of skipping, before a batch's padding has been looked at."""
 SKIPPED = 0.25
 """What a skipped token still costs, in attention and in copies, relative to one that is computed."""
-SKIPPED_IN_ATTENTION_TOO = 0.1
-"""What a skipped token costs if the fast attention leaves it out too, and only copies and element-wise work remain."""
 
-_BACKWARD_TEMPORARIES = 3
-"""How many tensors of the largest size a backward is assumed to hold beside the activations."""
-_SAVED_UNDER_AUTOCAST = 0.7
-"""The share of a transformer's activation memory that remains under autocast, whose normalizations stay in float32."""
-_INFERENCE_TEMPORARIES = 6
-"""How many tensors of the largest size a forward holds if it keeps no activations. Higher numbers are safer, and make
-microbatches smaller."""
 _MAX_OVERHEAD = 10
 """Caps the fixed cost of a microbatch, in `MIN_WORK` per operator and thread, so that it shrinks with that constant."""
 _WORK_PER_PRODUCT = 2
@@ -112,11 +89,8 @@ class Cost(NamedTuple):
         per_element: The work for each element of the batch's tensors.
         operators: The number of operators that the forward calls.
         weights: The number of weight elements that the products and convolutions read.
-        largest: The bytes of the forward's largest tensor, for each element of the batch.
-        saved: The bytes of the saved activations, for each element of the batch.
-        temporaries: The elements of the weight gradients that autograd makes anew in each backward.
         is_serial: Whether the backward must run alone, so that microbatches get no second wave.
-        casts_weights: Whether the forward makes 16-bit copies of the weights even outside the engine's autocast.
+        casts_weights: Whether the forward makes 16-bit copies of the weights.
         is_convolutional: Whether convolutions have more operations than matrix products do.
         product_share: The share of ``per_element`` that is matrix products and convolutions.
     """
@@ -124,42 +98,31 @@ class Cost(NamedTuple):
     per_element: float
     operators: int
     weights: int
-    largest: float
-    saved: float
-    temporaries: int = 0
     is_serial: bool = False
     casts_weights: bool = False
     is_convolutional: bool = False
     product_share: float = 0.0
 
-    def computed_in(self, arithmetic: Arithmetic | None, *, with_kernel: bool = False) -> Cost:
-        """Return what a forward that was counted as float32 costs in a CPU's arithmetic. A GPU has None.
+    @classmethod
+    def of(cls, counts: OperatorCounts, elements: int, *, is_serial: bool) -> Cost:
+        """Return the cost of a forward with these operators, on a batch of so many elements."""
+        work = max(1, PER_ELEMENT * counts.elements + counts.product_flops + counts.other_flops)
+        return cls(
+            per_element=work / max(1, elements),
+            operators=counts.operators,
+            weights=counts.weights,
+            is_serial=is_serial,
+            is_convolutional=counts.convolution_flops > counts.product_flops,
+            product_share=(counts.product_flops + counts.convolution_flops) / work,
+        )
 
-        Wavelet's own product counts only ``with_kernel``. Whether a batch is large enough for any optimization must
-        not depend on that kernel, since a batch that is too small would run without it.
-        """
+    def computed_in(self, arithmetic: Arithmetic | None) -> Cost:
+        """Return the cost with the products at the speed that this processor has in ``arithmetic``."""
         if arithmetic is None:
             return self
-        arithmetic = arithmetic.as_checked(has_seen_casts=self.casts_weights)
-        saved = self.saved
-        if arithmetic.casts_weights and not self.casts_weights:  # the check has turned that autocast off
-            saved *= _SAVED_UNDER_AUTOCAST
-        speed = arithmetic.speed(is_convolutional=self.is_convolutional, with_kernel=with_kernel)
+        speed = arithmetic.speed(is_convolutional=self.is_convolutional)
         per_element = self.per_element * (1 - self.product_share * (1 - 1 / speed))
-        return self._replace(per_element=per_element, saved=saved, casts_weights=arithmetic.casts_weights)
-
-    @property
-    def cast_bytes(self) -> int:
-        """The memory of the 16-bit copies of weights, which a forward keeps however few samples it has."""
-        return CAST_BYTES * self.weights if self.casts_weights else 0
-
-    def training_bytes(self, elements: int) -> float:
-        """Estimate the memory of a forward and its backward."""
-        return (self.saved + _BACKWARD_TEMPORARIES * self.largest) * elements + self.cast_bytes
-
-    def inference_bytes(self, elements: int) -> float:
-        """Estimate the memory of a forward that keeps no activations."""
-        return _INFERENCE_TEMPORARIES * self.largest * elements
+        return self._replace(per_element=per_element, casts_weights=arithmetic.casts_weights)
 
     def max_microbatches(self, elements: float, threads: int) -> int:
         """Return into how many microbatches a batch can be split while each stays large."""
@@ -167,23 +130,10 @@ class Cost(NamedTuple):
         min_work_per_microbatch = max(_NEARLY_ZERO, MIN_WORK * threads * self.operators)
         return int(min(MAX_MICROBATCHES, work / min_work_per_microbatch))
 
-    def saturates(self, elements: float, threads: int) -> bool:
-        """Whether a whole batch's operators are so large that a second wave gains nothing."""
-        return elements * self.per_element >= _SATURATING * threads * self.operators
-
-    def saturates_beside_another(self, elements: float, threads: int) -> bool:
-        """Whether a second wave gains nothing even if it has another whole batch, which adds no operators."""
-        return elements * self.per_element >= _SATURATING_BESIDE_ANOTHER * threads * self.operators
-
-    def pays_to_skip(self, elements: float, computed: float, threads: int) -> bool:
-        """Whether computing only the share ``computed`` of a whole batch saves more than skipping's host time."""
-        host_work = _REWRITING * MIN_WORK * (self.operators + _AROUND_THE_FORWARD) * threads
-        return (1 - computed) * elements * self.per_element >= host_work
-
     def overhead(self, threads: int, *, skips: bool = False) -> float:
         """Return the fixed cost of a microbatch, in elements of the batch."""
         work_per_call = (PER_REWRITTEN if skips else PER_OPERATOR) * threads
-        fixed_work = PER_WEIGHT * self.weights + PER_ELEMENT * self.temporaries + work_per_call * self.operators
+        fixed_work = PER_WEIGHT * self.weights + work_per_call * self.operators
         max_fixed_work = _MAX_OVERHEAD * MIN_WORK * threads * self.operators
         casting_work = _CASTING * MIN_WORK * self.weights if self.casts_weights else 0
         return (min(fixed_work, max_fixed_work) + casting_work) / self.per_element
@@ -200,12 +150,7 @@ def elements_of(batch: Any) -> int:
     return sum(map(math.prod, shapes_in(batch)))
 
 
-def work_of(counts: OperatorCounts) -> int:
-    """Return the work of a forward whose operators were counted, without its casts of weights, which are fixed."""
-    return PER_ELEMENT * (counts.elements - counts.cast_weights) + counts.product_flops + counts.other_flops
-
-
-def wave_threads(*, is_on_gpu: bool) -> int:
+def wave_threads(*, is_on_gpu: bool = False) -> int:
     """Return the threads of one of two waves, by which the thresholds here are multiplied; 1 on a GPU."""
     if is_on_gpu:
         return 1
@@ -247,14 +192,7 @@ def group(lengths: Lengths, count: int, min_rows: int) -> list[list[int]]:
     return groups
 
 
-class Grouping(NamedTuple):
-    """The samples of each microbatch, and the time that they are predicted to take, in tokens."""
-
-    groups: list[list[int]]
-    time: float
-
-
-def time_of(tokens: float, count: int, overhead: float, *, overlaps: bool) -> float:
+def _time_of(tokens: float, count: int, overhead: float, *, overlaps: bool) -> float:
     """Predict the time of so many tokens in ``count`` microbatches, in tokens."""
     time = tokens + count * overhead
     return time * (1 + _ONE_WAVE / count) if overlaps else time
@@ -262,7 +200,7 @@ def time_of(tokens: float, count: int, overhead: float, *, overlaps: bool) -> fl
 
 def best_groups(
     lengths: Lengths, max_count: int, min_rows: int, overhead: float, *, overlaps: bool, padding: float = 1.0
-) -> Grouping:
+) -> list[list[int]]:
     """Return the best grouping, given the ``overhead`` of each group in tokens and whether two waves can overlap.
 
     ``padding`` is the cost of a token of padding, relative to a real one.
@@ -272,29 +210,26 @@ def best_groups(
         count = len(groups)
         if overlaps and count > 1 and count % 2 == 1:
             continue  # an odd number leaves one wave more work
-        options.append(Grouping(groups, time_of(tokens, count, overhead, overlaps=overlaps)))
+        options.append((groups, _time_of(tokens, count, overhead, overlaps=overlaps)))
 
     computes_padding = padding == 1
     if overlaps and computes_padding and len(options) > 2:
         # The first two options are the whole batch and its halves, which two waves hold at the same time.
-        options[:2] = [Grouping(option.groups, _HALVES_PENALTY * option.time) for option in options[:2]]
+        options[:2] = [(groups, _HALVES_PENALTY * time) for groups, time in options[:2]]
 
-    fastest = min(option.time for option in options)
-    fast_enough = [option for option in options if option.time <= _FOR_MEMORY * fastest]
-    chosen = fast_enough[-1]  # it has the most microbatches
-    if overlaps:
-        return Grouping(largest_first(lengths, chosen.groups, padding), chosen.time)
-    return chosen
+    fastest = min(time for _, time in options)
+    *_, most = (groups for groups, time in options if time <= _FOR_MEMORY * fastest)
+    return largest_first(lengths, most, padding) if overlaps else most
 
 
-def sizes_of(lengths: Lengths, groups: list[list[int]], padding: float) -> list[float]:
+def _sizes_of(lengths: Lengths, groups: list[list[int]], padding: float) -> list[float]:
     """Return the tokens of each group, where a token of padding counts as ``padding``."""
     return [padding * len(rows) * lengths[rows].max(0).sum() + (1 - padding) * lengths[rows].sum() for rows in groups]
 
 
 def largest_first(lengths: Lengths, groups: list[list[int]], padding: float = 1.0) -> list[list[int]]:
     """Order groups by padded size. Neighbours then wait least for each other, and the lone last backward is short."""
-    return [groups[index] for index in numpy.argsort(-numpy.array(sizes_of(lengths, groups, padding)), kind="stable")]
+    return [groups[index] for index in numpy.argsort(-numpy.array(_sizes_of(lengths, groups, padding)), kind="stable")]
 
 
 def _feasible_count(lengths: Lengths, count: int, min_rows: int) -> int:

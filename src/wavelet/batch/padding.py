@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -36,8 +36,6 @@ _MIN_WIDTH = 2
 _TELLING_POSITIONS, _TELLING_RUN = 8, 2
 """The fewest padded positions, in all and in one row, that prove a token to be padding. No text repeats a token so
 often by chance. Some of the positions must be adjacent, since all texts may end alike."""
-_MIN_RUN = 8
-"""Fewer zeros at the end of a sequence may well be data."""
 
 
 class Side(NamedTuple):
@@ -78,16 +76,6 @@ class Side(NamedTuple):
         lengths = _row_lengths(real, self.left) + extra_columns
         return lengths.clamp(min=self.min_width).clamp(max=real.size(1))
 
-    def unpadded(self, fields: Mapping[str, Tensor]) -> list[str]:
-        """Name the tensors that go on to the end of the padded rows, as noise under a mask does."""
-        outermost = 0 if self.left else -1
-        is_real_at_end = {
-            name: _is_real(fields[name], fill, self.left)[:, outermost] for name, fill in self.fills.items()
-        }
-        num_padded_rows = max(int((~is_real_at_end[name]).sum()) for name, fill in self.fills.items() if fill != MASKED)
-        # Even noise ends in its fill in one row, since the fill was taken from there.
-        return [name for name, is_real in is_real_at_end.items() if (~is_real).sum() <= 1 and num_padded_rows > 1]
-
     def padding(self, fields: Mapping[str, Tensor]) -> Tensor:
         """Return where all tensors hold padding, with shape (rows, width)."""
         lengths = self._replace(min_width=0).lengths(fields)
@@ -103,10 +91,6 @@ class Side(NamedTuple):
         if self.length_field:
             real |= ~_padding_mask(on_host(fields[self.length_field]), real.size(1), self.left)
         return real
-
-
-FindSides = Callable[[Any], list[Side]]
-"""`find_sides` with a model's padding ids. It may cache its result."""
 
 
 def padding_ids_of(modules: Sequence[nn.Module]) -> list[int]:
@@ -389,17 +373,6 @@ def find_lengths(sequences: Iterable[Tensor], fields: Mapping[str, Tensor]) -> s
             is_integer = field.dtype in (torch.int32, torch.int64)
             if is_integer and field.shape == sequence.shape[:1] and _ends_at(sequence.detach(), on_host(field)):
                 return name
-    return ""
-
-
-def unmarked_padding(fields: Mapping[str, Tensor]) -> str:
-    """Return the name of a sequence of which only some rows end in zeros, or an empty string."""
-    for name, field in fields.items():
-        if not is_readable_sequence(field) or field.dim() > 3 or field.size(1) <= _MIN_RUN or not field.numel():
-            continue
-        ends = field[:, -_MIN_RUN:].flatten(1)
-        if not ends.any(1).all() and ends.all(1).any():  # a sparse table has zeros at the end of every row
-            return name
     return ""
 
 

@@ -11,11 +11,14 @@ import torch
 from torch import Tensor
 
 from wavelet.batch.samples import Part, Samples
-from wavelet.decisions.refusal import Code, Refusal
 from wavelet.devices.batches import Path, is_array_of_numbers, map_paths
 
 SplitFunction = Callable[[Any], tuple[int, Callable[[list[int]], Any]]]
 """Given a batch, returns its number of samples and a function that makes a batch of the samples with given indexes."""
+
+
+class CannotSplit(Exception):
+    """A batch or a module's call cannot run as microbatches. The message is a clause that can follow "because"."""
 
 
 class Rows(NamedTuple):
@@ -32,7 +35,7 @@ class Rows(NamedTuple):
     is_aligned: bool
 
     @classmethod
-    def of(cls, batch: Any, split: SplitFunction | None) -> Rows | Refusal:
+    def of(cls, batch: Any, split: SplitFunction | None) -> Rows | str:
         """Find the samples, or say why they cannot be found.
 
         Raises:
@@ -52,10 +55,9 @@ class Rows(NamedTuple):
         try:
             size = samples.find(batch)
         except ValueError as error:
-            return Refusal(Code.UNKNOWN_SAMPLES, f"the batch cannot be split, as {error} (pass split= to say how)")
+            return f"the batch cannot be split, as {error} (pass split= to say how)"
         if size is None:
-            text = "the batch holds no samples that can be counted (pass split= to say how to split it)"
-            return Refusal(Code.UNKNOWN_SAMPLES, text)
+            return "the batch holds no samples that can be counted (pass split= to say how to split it)"
 
         def select(indexes: list[int]) -> Any:
             return samples.cut(Part(batch, len(indexes), indexes)).batch

@@ -97,30 +97,3 @@ def send(tensor: Tensor, device: torch.device) -> Tensor:
     pinned = torch.empty_like(tensor, pin_memory=True, device="cpu").copy_(tensor)  # torch keeps it until it is read
     remember(sent := pinned.to(device, non_blocking=True), pinned)
     return sent
-
-
-class Alarms:
-    """Boolean scalars that were computed on a GPU, each with a callback that the host runs if it is true."""
-
-    def __init__(self) -> None:
-        self._waiting: list[tuple[Tensor, Callable[[], object]]] = []
-
-    def add(self, condition: Tensor, react: Callable[[], object]) -> None:
-        """Call ``react`` if the boolean scalar is true: at once on the CPU, and otherwise in `read`."""
-        if not condition.is_cpu:
-            self._waiting.append((condition, react))
-        elif condition:
-            react()
-
-    def conditions(self, device: torch.device) -> Tensor:
-        """Return the conditions that have not been read yet, as one vector."""
-        found = [condition.to(device) for condition, _ in self._waiting]
-        return torch.stack(found) if found else torch.zeros(0, dtype=torch.bool, device=device)
-
-    def read(self) -> None:
-        """Read all pending conditions with one wait for the GPU, and run the callbacks of those that are true."""
-        if self._waiting:
-            values, waiting, self._waiting = self.conditions(self._waiting[0][0].device).tolist(), self._waiting, []
-            for is_true, (_, react) in zip(values, waiting, strict=True):
-                if is_true:
-                    react()

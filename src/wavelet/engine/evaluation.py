@@ -15,7 +15,6 @@ from wavelet.tape.scopes import Scope, leave_alone, on_this_thread
 from wavelet.waves.schedules import Schedule
 from wavelet.waves.schedules.whole import whole_batch
 
-_SWITCHES = "skip", "chunk_loss", "channels_last", "fast_attention", "fast_products", "fast_convolutions"
 _NOT_WANTED = "the options leave skipping and all kernels off"
 
 
@@ -62,20 +61,4 @@ class FastEvaluation:
 
 def _switches_of(options: Mapping[str, Any]) -> Switches | None:
     """Dropout keeps torch's masks, so that an evaluation leaves the plain loop's random state."""
-    tuning = Tuning.of(
-        options.get("microbatches"),
-        options.get("trim", True),
-        fused=None,
-        all_threads=True,
-        split=None,
-        divide=bool(options.get("divide", True)),
-        is_plain=options.get("waves") == 1,
-        bounded=options.get("budget") is not None,
-        **{name: options[name] for name in _SWITCHES if name in options},
-    )
-    settings: dict[str, Any] = {name: tuning.is_on(name) for name in _SWITCHES}
-    if not any(settings.values()):
-        return None
-    if tuning.skip:
-        settings["skip"] = options.get("skip")  # on a GPU only if the user has asked for it
-    return Switches(fast_dropout=False, **settings)
+    return Tuning.of({**options, "fast_dropout": False}).switches

@@ -28,7 +28,6 @@ from wavelet.exchange import Alone, Choice, check_exchange
 from wavelet.exchange.factory import asks_only_for_overlap, choice_with_overlap
 from wavelet.exchange.tensor_parallel import is_tensor_parallel
 from wavelet.exchange.transport.fsdp import is_sharded
-from wavelet.tape.scopes import ModelScope, leave_alone, on_this_thread
 from wavelet.waves.schedules import Schedule
 
 if TYPE_CHECKING:
@@ -39,10 +38,9 @@ if TYPE_CHECKING:
 class Wavelet:
     """Trains ``model`` faster and in less memory, with the gradient of the plain loop.
 
-    It skips the tokens that cannot affect the loss, and on a CPU has faster kernels for attention and convolutions.
-    If it is faster or a memory budget needs it, a batch is split into microbatches, and one microbatch's forward
-    overlaps another's backward (MLSys 2021). Audits compare all this with the plain loop, and `schedule` says what runs
-    and why.
+    While the engine is open, the model is optimized as by `wavelet.optimize`, and the loss is called once for each
+    batch. On request it is called on microbatches instead, and one microbatch's forward overlaps another's backward
+    (MLSys 2021). `schedule` says what has run and why.
 
     ```python
     engine = wavelet.Wavelet(model, optimizer, loss)
@@ -50,9 +48,8 @@ class Wavelet:
         engine.step(batch)  # or engine.backward(batch), followed by your own clipping and optimizer.step()
     ```
 
-    The fast kernels are on by default, except where batches are never split and skipping is off. ``microbatches=1`` and
-    ``divide=False`` rule out splitting, and so does ``waves=1`` without ``microbatches`` or a budget. These options
-    also turn skipping off, unless you pass ``skip=True``.
+    ``microbatches=1`` and ``divide=False`` ask for the plain loop's forward, and so does ``waves=1`` without
+    ``microbatches`` or a budget. They turn skipping and the kernels off, unless you pass ``skip=True``.
 
     Args:
         model: Any module. Waves need it on the CPU or on one CUDA device; elsewhere batches run serially.
@@ -66,29 +63,16 @@ class Wavelet:
             next weights), ``"neighbour"`` (the paper's rule: each wave steps with the mean of the last ``waves``
             gradients) and ``"delayed"`` (each gradient is computed at weights that are ``waves - 1`` updates old).
         accumulate: The number of batches per update in `step`, which takes the mean over all their samples.
-        microbatches: The number of microbatches per batch, or ``"auto"``, which is the default unless ``waves=1``. A
-            number splits even if the gradient check fails, with a warning; 1 keeps batches whole. Under an asynchronous
-            rule, 1 also gives staggered replicas, in which each forward overlaps another wave's backward.
-        trim: Whether to remove each microbatch's padding, if a check shows that the gradient stays the same.
-        skip: Whether linear layers compute only the tokens that the loss needs. They do by default, unless
-            ``trim=False`` or the options rule out splitting, as described above.
-        fast_dropout: Whether dropout on a CPU draws its masks from a faster generator, which is seeded from torch's
-            generator. It is on by default, unless both splitting and skipping are off, as with ``microbatches=1``.
-        chunk_loss: Whether skipping computes a large output layer and its cross-entropy in chunks of tokens.
-        channels_last: Whether convolutions on a CPU get channels-last activations. It is on by default, unless both
-            splitting and skipping are off, as with ``microbatches=1``.
-        fast_attention: Whether attention on a CPU leaves out masked keys and skipped queries, and saves no scores for
-            its backward. It is on by default, unless both splitting and skipping are off, as with ``microbatches=1``.
-        fast_products: Whether large linear layers use a faster matrix product: in float32 on AMD processors with
-            AVX-512 and on Intel's with AMX, and in 16 bits on processors without 16-bit units. On AMX, large
-            convolutions use it too, and each product of a backward errs by about 4e-6 instead of 4e-7. It is on by
-            default, unless both splitting and skipping are off, as with ``microbatches=1``.
-        fast_convolutions: Whether channels-last convolutions, normalizations and max pooling on a CPU run in faster
-            kernels, which keep fewer activations; the default is ``channels_last``.
-        audit: How often a batch is compared with the plain loop before its gradient is used: a number of batches, or
-            ``"auto"`` for growing intervals. With either, a batch is also audited if it calls new operators or modules,
-            or has a new kind of data. None turns audits off, except that skipping is compared on four samples before it
-            is first used.
+        microbatches: The number of microbatches per batch, or ``"auto"``. By default batches stay whole unless a budget
+            needs microbatches, and 1 keeps them whole even then. A number splits even if the check finds that the loss
+            couples its samples, with a warning. Under an asynchronous rule, 1 also gives staggered replicas, in which
+            each forward overlaps another wave's backward.
+        trim: Whether padding may be left out. Microbatches that cannot skip it have it removed, if the check shows that
+            the gradient stays the same.
+        skip: Whether layers compute only the tokens that are needed. By default they do on a CPU, unless
+            ``trim=False``.
+        fast_dropout, chunk_loss, channels_last, fast_attention, fast_products, fast_convolutions, audit: As in
+            `wavelet.optimize`.
         split: A function that splits batches which do not have one sample per row. ``split(batch)`` returns the number
             of samples and a function that makes a batch from a list of sample indexes.
         fused: Whether `step` uses the fused kernel of Adam and AdamW where you have set neither ``fused`` nor
@@ -141,7 +125,7 @@ class Wavelet:
         fast_attention: bool | None = None,
         fast_products: bool | None = None,
         fast_convolutions: bool | None = None,
-        audit: int | Literal["auto"] | None = "auto",
+        audit: int | None = None,
         split: SplitFunction | None = None,
         fused: bool | None = None,
         all_threads: bool = True,
@@ -165,23 +149,25 @@ class Wavelet:
         validation.check_objects(model, optimizer, loss, scheduler, grad_scaler, after_update, replicate)
         check_streams(streams)
         tuning = Tuning.of(
-            microbatches,
-            trim,
-            fused,
-            all_threads,
-            split,
-            divide=bool(divide),
-            is_plain=waves == 1,
-            bounded=budget is not None,
+            {
+                "waves": waves,
+                "microbatches": microbatches,
+                "divide": divide,
+                "budget": budget,
+                "trim": trim,
+                "split": split,
+                "fused": fused,
+                "all_threads": all_threads,
+                "skip": skip,
+                "fast_dropout": fast_dropout,
+                "chunk_loss": chunk_loss,
+                "channels_last": channels_last,
+                "fast_attention": fast_attention,
+                "fast_products": fast_products,
+                "fast_convolutions": fast_convolutions,
+                "audit": audit,
+            },
             wants_fast_path=tool_of(loss).wants_fast_path,
-            skip=skip,
-            fast_dropout=fast_dropout,
-            chunk_loss=chunk_loss,
-            channels_last=channels_last,
-            fast_attention=fast_attention,
-            fast_products=fast_products,
-            fast_convolutions=fast_convolutions,
-            audit=audit,
         )
         if update is None and _is_plan(plan) and plan.asked is None:
             update = plan.update
@@ -254,21 +240,20 @@ class Wavelet:
 
         self._given, self._make_runtime = (update, accumulate, waves), make_runtime
         self.runtime = make_runtime("synchronous" if update is None else update, accumulate, waves)
-        self._scope = ModelScope(model, leave_alone)  # neither the launcher nor an evaluator may change its training
 
     def step(self, batch: Any) -> Step:
         """Compute the gradient of ``batch``; after ``accumulate`` batches, clip it and update the weights.
 
-        Whatever ``.grad`` held before is dropped, and it is None afterwards. An error in any microbatch is raised here
-        with its own traceback, and leaves weights, optimizer state, buffers and random state as they were. Under an
-        asynchronous rule the call may return after the forward, and a later call then raises the error of a backward.
+        What your loop has added to ``.grad``, as by the backward of a penalty, goes into the update too, which leaves
+        ``.grad`` None. An error is raised here with its own traceback, and leaves the weights and the optimizer's state
+        as they were. Under an asynchronous rule ``.grad`` is ignored, the call may return after the forward, and a
+        later call then raises the error of a backward.
 
         Raises:
             ValueError: The loss function returned no scalar that requires a gradient.
             NoProgressError: The engine has made no progress for ``timeout`` seconds.
         """
-        with on_this_thread(leave_alone):
-            return self.runtime.step(batch)
+        return self.runtime.step(batch)
 
     def backward(self, batch: Any, *, scale: float | Tensor = 1.0, sync: bool = True) -> Step:
         """Add the gradient of ``batch`` to ``.grad``, in place of ``loss(model, batch).backward()``.
@@ -284,21 +269,19 @@ class Wavelet:
         Raises:
             ValueError: The update rule is asynchronous.
         """
-        with on_this_thread(leave_alone):
-            return self.runtime.backward(batch, scale if isinstance(scale, Tensor) else float(scale), sync=sync)
+        return self.runtime.backward(batch, scale if isinstance(scale, Tensor) else float(scale), sync=sync)
 
     def step_many(self, batches: Iterable[Any]) -> list[Step]:
         """Do what `step` does for each of ``batches``, and overlap the batches that belong to one update.
 
-        Each batch's forward overlaps the previous batch's backward, wherever that is predicted to be faster. With
-        ``microbatches=1`` the batches overlap without that prediction. No batch is split for this, so it works with
-        BatchNorm and contrastive losses. Pass ``accumulate`` batches at once.
+        Each batch's forward overlaps the previous batch's backward, unless the model is small or convolutional. With
+        ``microbatches=1`` those overlap too. No batch is split for this, so it works with BatchNorm and contrastive
+        losses. Pass ``accumulate`` batches at once.
 
-        If a batch raises, the earlier batches still count, but Ctrl-C undoes all the overlapping batches. An iterator
-        is read to its end before the first batch runs.
+        If a forward raises, the earlier batches still count. An iterator is read to its end before the first batch
+        runs.
         """
-        with on_this_thread(leave_alone):
-            return self.runtime.step_many(validation.listed_batches(batches))
+        return self.runtime.step_many(validation.listed_batches(batches))
 
     def backward_many(
         self, batches: Iterable[Any], *, scale: float | Tensor | Sequence[float | Tensor] = 1.0, sync: bool = True
@@ -320,8 +303,7 @@ class Wavelet:
         if len(scales) != len(batches):
             raise ValueError(f"there are {len(batches)} batches, but {len(scales)} factors in scale: give one each.")
         scales = [factor if isinstance(factor, Tensor) else float(factor) for factor in scales]
-        with on_this_thread(leave_alone):
-            return self.runtime.backward_many(batches, scales, sync=sync)
+        return self.runtime.backward_many(batches, scales, sync=sync)
 
     @property
     def schedule(self) -> Schedule:
@@ -330,7 +312,7 @@ class Wavelet:
 
     @property
     def checking(self) -> bool:
-        """True while the loss function runs only for a check, an audit or a memory measurement; skip logging then."""
+        """True while the loss function runs only for a check or a memory measurement; skip logging then."""
         return self.runtime.checking
 
     @property
@@ -369,7 +351,6 @@ class Wavelet:
 
     def close(self) -> None:
         """Flush and end all threads. Closing twice is allowed."""
-        self._scope.close()
         self.runtime.close()
 
     def __enter__(self) -> Wavelet:
@@ -379,7 +360,6 @@ class Wavelet:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._scope.close()
         self.runtime.__exit__(kind, error, trace)
 
     def state_dict(self) -> dict[str, Any]:

@@ -44,7 +44,6 @@ class ExchangeRuntime(ABC):
         predicting: The waves whose updates only predict weights, and are discarded.
         updates_per_wave: Whether an update uses only the gradients of its own wave, instead of a whole round's.
         offers_counts: Whether the ranks compare their `loss_counts` in each exchange.
-        offers_corrections: Whether the ranks tell each other in each exchange if they have a `pending_correction`.
     """
 
     weights: list[list[nn.Parameter]]
@@ -54,7 +53,6 @@ class ExchangeRuntime(ABC):
     predicting: Collection[int] = ()
     updates_per_wave: bool = False
     offers_counts: bool = False
-    offers_corrections: bool = False
 
     @abstractmethod
     def newest_wave(self) -> int:
@@ -123,10 +121,6 @@ class ExchangeRuntime(ABC):
         """Return the parameters whose gradients have few nonzero rows, and can be sent row by row."""
         return ()
 
-    def pending_correction(self) -> Gradients | None:
-        """Return what must be added to the results of `take_gradients`, or None if they were right."""
-        return None
-
 
 class Setting(ExchangeRuntime):
     """The argument of `Exchange.attach`, which adapts between an `ExchangeRuntime` and separate callbacks.
@@ -153,7 +147,6 @@ class Setting(ExchangeRuntime):
         listen: See `ExchangeRuntime.add_gradient_listener`. None selects its default implementation.
         counts: See `ExchangeRuntime.loss_counts`. None means that no counts are offered.
         embeddings: See `ExchangeRuntime.embedding_indexes`.
-        correction: See `ExchangeRuntime.pending_correction`. None means that no corrections are offered.
     """
 
     _source: ExchangeRuntime | None
@@ -179,7 +172,6 @@ class Setting(ExchangeRuntime):
         listen: Callable[[int, Callable[[int], None]], None] | None = None,
         counts: Callable[[], Mapping[str, float]] | None = None,
         embeddings: Callable[[], Sequence[int]] = tuple,
-        correction: Callable[[], Gradients | None] | None = None,
     ) -> None:
         self.weights = [list(wave) for wave in weights]
         self.num_trajectories, self.newest, self.buffers = num_trajectories, newest, buffers
@@ -189,7 +181,7 @@ class Setting(ExchangeRuntime):
         self.unscale, self.inverse_scale = unscale, inverse_scale
         self.wait, self.changed = wait, changed
         self.listen = listen or super().add_gradient_listener
-        self.counts, self.embeddings, self.correction = counts, embeddings, correction
+        self.counts, self.embeddings = counts, embeddings
 
     @classmethod
     def of(cls, runtime: ExchangeRuntime) -> Setting:
@@ -213,7 +205,6 @@ class Setting(ExchangeRuntime):
             listen=runtime.add_gradient_listener,
             counts=runtime.loss_counts if runtime.offers_counts else None,
             embeddings=runtime.embedding_indexes,
-            correction=runtime.pending_correction if runtime.offers_corrections else None,
         )
         setting._source = runtime
         return setting
@@ -234,10 +225,6 @@ class Setting(ExchangeRuntime):
     @property
     def offers_counts(self) -> bool:  # type: ignore[override]
         return self.counts is not None
-
-    @property
-    def offers_corrections(self) -> bool:  # type: ignore[override]
-        return self.correction is not None
 
     def newest_wave(self) -> int:
         return self.newest()
@@ -274,9 +261,6 @@ class Setting(ExchangeRuntime):
 
     def embedding_indexes(self) -> Sequence[int]:
         return self.embeddings()
-
-    def pending_correction(self) -> Gradients | None:
-        return None if self.correction is None else self.correction()
 
 
 class Count(ABC):

@@ -27,7 +27,6 @@ from wavelet.integrations.gradient import ToolGradient
 from wavelet.integrations.run import Run
 from wavelet.integrations.schedule_log import ScheduleLog
 from wavelet.integrations.tools import check_options, obstacle_of, rule_of, scale_of, stand_aside
-from wavelet.safety.state.user_code import UserCode
 from wavelet.waves.schedules import Schedule
 
 with needing(__name__, "wavelet-train[accelerate]"):
@@ -189,11 +188,13 @@ class Waves:
 
     def _start_default(self, options: dict[str, Any], stack: ExitStack) -> Wavelet:
         model = self._model if self._replaced is None else self._replaced.module
-        options = {**options, **({} if self._loss else {"microbatches": 1})}
+        options = dict(options)
+        if self._loss is None and options.get("budget") is not None:  # the loop's own forward cannot be split
+            options["microbatches"] = 1
+        elif self._loss is None and options.get("microbatches") == "auto":
+            del options["microbatches"]
         self._max_norm, self._scheduler = options.get("clip_grad_norm"), options.pop("scheduler", None)
-        self._gradient = ToolGradient(
-            model, self._optimizer.optimizer, options, stack, partial(UserCode.of, self._loss)
-        )
+        self._gradient = ToolGradient(model, self._optimizer.optimizer, options, stack)
         if model is not self._model:
             stack.enter_context(replaced_attributes(self._model, forward=partial(self._forward, self._model.forward)))
         if self._loss is None:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from typing import Any, NamedTuple
 
 import torch
@@ -11,23 +11,21 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from wavelet._utils._torch.collectives import has_other_ranks
-from wavelet._utils._torch.tensors import dispatch_modes
 from wavelet._utils.attributes import replaced_attributes
-from wavelet.decisions.refusal import Code, Refusal, Refused, Scope
+from wavelet._utils.phases import Phase
 from wavelet.devices import map_tensors, tensors_in
 from wavelet.engine import Wavelet
 from wavelet.engine.common.runtime import Runtime
-from wavelet.engine.common.step import FinishedStep, Step
+from wavelet.engine.common.step import FinishedStep
+from wavelet.engine.synchronous.runtime import SynchronousRuntime
 from wavelet.exchange import AllReduce
 from wavelet.exchange.tensor_parallel import is_tensor_parallel
 from wavelet.integrations.recording import Recording
-from wavelet.safety.checks.sandbox import Sandbox
-from wavelet.safety.state.user_code import UserCode, WrappedLoss
+from wavelet.microbatches.independence import Inconclusive
 
 Compute = Callable[[Any, Recording], Any]
 """Returns a batch's loss, a mapping with it, or None to skip the batch. What it logs goes into the recording."""
 _NO_BATCH = torch.zeros(1)
-_NO_LOSS = Refusal(Code.NO_TARGETS, "the step returned no loss", scope=Scope.UNTIL_RETRY)
 
 
 class Computed(NamedTuple):
@@ -42,7 +40,7 @@ class RecordedBatch:
     """Computes the loss for each of an engine's calls on the batch ``whole``, and logs once afterwards.
 
     Args:
-        runtime: The engine's runtime, which tells whether a call is real or belongs to a check or an audit.
+        runtime: The engine's runtime, which tells whether a call is real or a rehearsal.
         compute: Runs the framework's step on the given samples, and notes the step's logging in the given `Recording`.
     """
 
@@ -55,10 +53,8 @@ class RecordedBatch:
     def loss(self, batch: Any) -> Any:
         """Return what the engine needs for the batch, for a microbatch of it or for the samples of a check."""
         runtime, whole = self._runtime, self._whole
-        checking = runtime.is_rehearsing
-        has_all_samples = _shapes(batch) == _shapes(whole)
-        is_whole = whole is _NO_BATCH or (has_all_samples and not checking)
-        recording = Recording(is_whole=is_whole, has_all_samples=has_all_samples)
+        checking = runtime.checking
+        recording = Recording(is_whole=whole is _NO_BATCH or (not checking and _shapes(batch) == _shapes(whole)))
         if not checking:
             self._forwards.append(recording)
         if recording.is_whole and _devices(batch) != _devices(whole):  # the tool has left a tensor on the host
@@ -68,12 +64,9 @@ class RecordedBatch:
         if recording.is_whole:
             # The result's graph would tie the next batch to this batch's AccumulateGrad nodes and their CUDA stream.
             recording.notes["result"] = result.detach() if isinstance(result, Tensor) else result
-            if not runtime.is_comparing_real_run:
-                return {"loss": loss, "weight": recording.notes.get("weight")}
-            recording = recording.copy()  # the calls that will be made keep their arguments
-        may_refuse = checking or not runtime.options.tuning.forces_microbatches
-        if result is None and may_refuse and not is_measuring(runtime):
-            raise Refused(*_NO_LOSS)
+            return {"loss": loss, "weight": recording.notes.get("weight")}
+        if result is None and runtime.rehearsals.phase is Phase.CHECKING:
+            raise Inconclusive("the step returned no loss")
         weight = result.get("weight") if isinstance(result, Mapping) else 0.0 if result is None else None
         recording.end_with(loss if result is None else result)
         recording.notes["loss"] = {"dtype": loss.dtype, "device": loss.device}
@@ -85,15 +78,9 @@ class RecordedBatch:
         """Make the postponed calls with the merged results. Return the batch's result and its parts' recordings."""
         last = self._forwards[-1]
         if last.is_whole:
-            last.replay({})
-            return last.filled(last.notes["result"]), []
-        recordings = self._forwards[-microbatches:]  # earlier ones belong to abandoned attempts
+            return last.notes["result"], []
+        recordings = self._forwards[-microbatches:]  # a budget may have stopped earlier ones
         return last.replay({**outputs, "loss": torch.as_tensor(loss, **last.notes["loss"])}), recordings
-
-
-def is_measuring(runtime: Runtime) -> bool:
-    """Whether the loss runs for a memory measurement, which must succeed even if batches cannot be split."""
-    return runtime.is_rehearsing and not any(isinstance(mode, Sandbox) for mode in dispatch_modes())
 
 
 class ToolGradient:
@@ -102,9 +89,9 @@ class ToolGradient:
     Args:
         options: The keyword arguments of `wavelet.Wavelet`.
         stack: The stack that removes this object's hook from the optimizer when it closes.
-        locate: A function that finds the user's own loss code, whose state the engine restores after its extra calls.
 
     Attributes:
+        runner: The engine's runner.
         is_forced: Whether the user has asked for microbatches even if the gradient check fails.
     """
 
@@ -114,7 +101,6 @@ class ToolGradient:
         optimizer: Optimizer,
         options: dict[str, Any],
         stack: ExitStack,
-        locate: Callable[[], UserCode],
     ) -> None:
         options = dict(options)
         if split := options.get("split"):
@@ -127,11 +113,12 @@ class ToolGradient:
             )
         # Only budgets and strategies look at the optimizer. Without them it may be of any kind.
         needs_optimizer = not is_averaged or options.get("budget") or options.get("plan")
-        loss = WrappedLoss(self._loss, locate)
-        self.engine = Wavelet(model, optimizer if needs_optimizer else None, loss, **options)
+        self.engine = Wavelet(model, optimizer if needs_optimizer else None, self._loss, **options)
+        assert isinstance(self.engine.runtime, SynchronousRuntime)
+        self.runner = self.engine.runtime.runner
         self.is_forced = options.get("microbatches") not in (None, "auto", 1)
         self._is_synchronized = False
-        self._calls: dict[int, RecordedBatch] = {}  # by the number of the batch
+        self._call: RecordedBatch | None = None
         if after_update := options.get("after_update"):
             stack.enter_context(optimizer.register_step_post_hook(torch.no_grad()(lambda *_: after_update(model))))
 
@@ -140,25 +127,18 @@ class ToolGradient:
 
         The gradient is multiplied by ``scale``. With ``sync``, ``.grad`` is then averaged over the ranks.
         """
-        with self._expecting([batch], [compute]) as (call,):
+        call = RecordedBatch(self.engine.runtime, batch, compute)
+        with replaced_attributes(self, _call=call):
             step = self.engine.backward(batch, scale=scale, sync=sync)
         self._is_synchronized = sync
-        return _computed(step, call)
-
-    def backward_many(
-        self, batches: Sequence[Any], computes: Sequence[Compute], *, scales: Sequence[Tensor], sync: bool
-    ) -> list[Computed]:
-        """Like `backward`, for the batches of one update, which may overlap."""
-        with self._expecting(batches, computes) as calls:
-            steps = self.engine.backward_many(batches, scale=scales, sync=sync)
-        self._is_synchronized = sync
-        return [_computed(step, call) for step, call in zip(steps, calls, strict=True)]
+        assert isinstance(step, FinishedStep)
+        return Computed(step, *call.finish(step.loss_without_waiting(), step.outputs, step.num_microbatches))
 
     def synchronize(self) -> None:
         """Average ``.grad`` over the ranks, after a backward that the engine has not run."""
         if self.engine.runtime.exchange.num_ranks > 1:
             # The engine's schedule must remain that of the last real batch.
-            with replaced_attributes(self.engine.runtime.runner, schedule=self.engine.schedule):
+            with replaced_attributes(self.runner, outcome=self.runner.outcome):
                 self.backward(_NO_BATCH, lambda *_: None, scale=1.0, sync=True)
 
     def finish_update(self) -> None:
@@ -167,25 +147,9 @@ class ToolGradient:
             self.synchronize()
         self._is_synchronized = False
 
-    @contextmanager
-    def _expecting(self, batches: Sequence[Any], computes: Sequence[Compute]) -> Iterator[list[RecordedBatch]]:
-        calls = [
-            RecordedBatch(self.engine.runtime, batch, compute) for batch, compute in zip(batches, computes, strict=True)
-        ]
-        self._calls = dict(enumerate(calls, start=self.engine.runtime.batch_number))
-        try:
-            yield calls
-        finally:
-            self._calls = {}
-
     def _loss(self, model: nn.Module, batch: Any) -> Any:
-        return self._calls[self.engine.runtime.batch_number].loss(batch)
-
-
-def _computed(step: Step, call: RecordedBatch) -> Computed:
-    assert isinstance(step, FinishedStep)
-    assert step.schedule is not None
-    return Computed(step, *call.finish(step.loss_without_waiting(), step.outputs, step.schedule.microbatches))
+        assert self._call is not None
+        return self._call.loss(batch)
 
 
 def _loss_in(result: Any) -> Any:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from functools import cached_property, partial
+from functools import partial
 from typing import Any
 
 import torch
@@ -13,17 +13,13 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torchmetrics import Metric, MetricCollection
 
-from wavelet._utils._torch.interception import without_modes
 from wavelet._utils.attributes import replaced_attributes
-from wavelet._utils.text.warnings import ScheduleWarning, warn
-from wavelet.devices.gradients import Gradients, add_, give_gradients, multiply_, take_gradients
+from wavelet._utils.phases import Phase
+from wavelet.devices.gradients import add_, give_gradients, multiply_, take_gradients
 from wavelet.engine.common.runtime import Runtime
 from wavelet.engine.common.step import FinishedStep
-from wavelet.integrations.gradient import ToolGradient, is_measuring
+from wavelet.integrations.gradient import ToolGradient
 from wavelet.integrations.recording import Recording, StaleState
-from wavelet.model.module_tree import ModuleTree
-from wavelet.safety.state.reach import Reach
-from wavelet.safety.state.user_code import UserCode, WrappedLoss
 
 _LOGGING = ("log", "log_dict")
 _KNOWN_PACKAGES = ("wavelet", "lightning", "pytorch_lightning", "lightning_fabric")
@@ -34,7 +30,8 @@ class LightningSteps:
     """Computes the gradient during the training step, and returns a loss whose backward hands it over.
 
     1. Lightning calls ``zero_grad()`` between step and backward, so an update's first gradient is kept aside meanwhile.
-    2. The last update's gradients are freed before the step, unless the step or the zeroing may read them.
+    2. The step of a whole batch finds the last update's gradients in ``.grad``. They are freed after it, unless the
+       zeroing may read them. Microbatches and budgets free them before.
     3. If a hook may change the loss before its backward, each batch's gradient is kept aside. The backward then scales
        it, and the ranks synchronize only afterwards.
 
@@ -52,7 +49,7 @@ class LightningSteps:
             return any(is_overridden(name, owner) for owner in (module, *trainer.callbacks))
 
         self._module = module
-        self._gradient = ToolGradient(module, trainer.optimizers[0], options, stack, partial(user_code, module))
+        self._gradient = ToolGradient(module, trainer.optimizers[0], options, stack)
         self.engine = self._gradient.engine
         self._zeroing_reads_gradients = (
             is_overridden("optimizer_zero_grad", module)
@@ -63,18 +60,6 @@ class LightningSteps:
             has_users_method(plugin, "pre_backward") for plugin in (trainer.strategy, trainer.precision_plugin)
         )
         self._finish_step: Callable[[], None] | None = None
-
-    @cached_property
-    def _step_reads_gradients(self) -> bool:
-        """Whether the step may read ``.grad``. Found at the first batch, since a hook may set up the step's helpers."""
-        reads = may_read_gradients(self._module)
-        if reads and self._gradient.is_forced:
-            warn(
-                "training_step names .grad, but with microbatches= it does not find the last update's gradients "
-                "there. Read them in on_before_optimizer_step.",
-                ScheduleWarning,
-            )
-        return reads
 
     def training_step(self, batch: Any, *args: Any) -> Any:
         """Return what the module's ``training_step`` would return for the whole batch."""
@@ -87,7 +72,7 @@ class LightningSteps:
 
         def compute(part: Any, recording: Recording) -> Any:
             with (
-                aside.during_step(counts=recording.is_whole, has_all_samples=recording.has_all_samples),
+                aside.during_step() if recording.is_whole else nullcontext(),
                 recording_logs(self._module, self.engine.runtime, recording),
             ):
                 return self._module.training_step(part, *args)
@@ -138,52 +123,41 @@ class LightningSteps:
         trainer = self._module.trainer
         begins_update = trainer.fit_loop.epoch_loop.batch_idx % trainer.accumulate_grad_batches == 0
         parameters = optimized if begins_update else []
-        if not (self._step_reads_gradients or self._zeroing_reads_gradients):
-            take_gradients(parameters)
+        stale = [] if self._zeroing_reads_gradients else parameters
+        if self._gradient.runner.chooser.may_split:
+            take_gradients(stale)
         if self._may_change_loss:
             parameters = list(dict.fromkeys([*optimized, *self._module.parameters()]))
-        return _GradientsAside(parameters, is_shown=self._step_reads_gradients)
+        return _GradientsAside(parameters, stale)
 
 
 class _GradientsAside:
-    """Holds the earlier gradients of some parameters while the engine runs, and then the batch's until the backward."""
+    """Holds the earlier gradients of some parameters while the engine runs, and then the batch's until the backward.
 
-    def __init__(self, parameters: list[nn.Parameter], *, is_shown: bool) -> None:
+    Args:
+        stale: The parameters whose earlier gradients only the step can read, since they are cleared after it.
+    """
+
+    def __init__(self, parameters: list[nn.Parameter], stale: list[nn.Parameter]) -> None:
         self._parameters = parameters
-        self._is_shown = is_shown
+        self._stale = stale
         self._held = take_gradients(parameters)
-        self._left_by_step: Gradients | None = None
 
     @contextmanager
-    def during_step(self, *, counts: bool, has_all_samples: bool) -> Iterator[None]:
-        """Surround a call of the step. If it ``counts``, what it leaves in ``.grad`` is not the batch's gradient.
-
-        A microbatch is shown nothing, since another wave may be writing to ``.grad``. The engine notices its reads.
-        """
-        if not (counts or (self._is_shown and has_all_samples)):
-            yield
-            return
-        with without_modes():
-            engine_gradients = take_gradients(self._parameters)
-            if self._is_shown:
-                self._show_copies()
+    def during_step(self) -> Iterator[None]:
+        """Surround the step of a whole batch, which finds ``.grad`` as Lightning has left it, and may change it."""
+        engine_gradients = take_gradients(self._parameters)
+        give_gradients(self._parameters, self._held)
         try:
             yield
         finally:
-            with without_modes():
-                left = take_gradients(self._parameters)
-                give_gradients(self._parameters, engine_gradients)
-        if counts:
-            self._left_by_step = left
+            take_gradients(self._stale)
+            self._held = take_gradients(self._parameters)
+            give_gradients(self._parameters, engine_gradients)
 
     def swap(self) -> None:
         """Take the batch's gradients, and leave ``.grad`` as Lightning's own call of the step would."""
         earlier, self._held = self._held, take_gradients(self._parameters)
-        left, self._left_by_step = self._left_by_step, None
-        if left is not None and self._is_shown:
-            earlier = left
-        elif left is not None:
-            add_(earlier, left)
         give_gradients(self._parameters, earlier)
 
     def scale(self, factor: float) -> None:
@@ -198,21 +172,6 @@ class _GradientsAside:
         give_gradients(self._parameters, total)
         self._held = []
 
-    def _show_copies(self) -> None:
-        """Put copies of the earlier gradients into ``.grad``, since the step may write to them and be called again.
-
-        The copies take each parameter's dtype, which a check may have widened.
-        """
-        for parameter, gradient in zip(self._parameters, self._held, strict=True):
-            if gradient is not None:
-                parameter.grad = gradient.to(parameter.dtype, copy=True)
-
-
-def may_read_gradients(module: Any) -> bool:
-    """Whether the code of a module's step names ``.grad``."""
-    loss = WrappedLoss(module.training_step, partial(user_code, module))
-    return Reach(loss, ModuleTree(module)).may_read_gradients()
-
 
 def has_users_method(plugin: object, name: str) -> bool:
     """Whether the user has overridden or replaced a method of a strategy or a precision plugin."""
@@ -222,17 +181,12 @@ def has_users_method(plugin: object, name: str) -> bool:
     return any(owner.__module__.partition(".")[0] not in _KNOWN_PACKAGES for owner in owners)
 
 
-def user_code(module: Any) -> UserCode:
-    """Say where the loss of a module is computed."""
-    return UserCode(module.training_step, module, postponed=_LOGGING)
-
-
 @contextmanager
 def recording_logs(module: Any, runtime: Runtime, recording: Recording) -> Iterator[None]:
     """Surround a call of ``training_step``, whose logs and metrics must count only once for each batch."""
     with ExitStack() as stack:
         stack.enter_context(recording.postponing_logs(module, _LOGGING))
-        if _replaces_metrics(runtime, recording):
+        if not recording.is_whole:
             stand_ins = [
                 (metric, _stand_ins(path, metric, runtime, recording, stack))
                 for path, metric in list(module.named_modules())
@@ -244,21 +198,11 @@ def recording_logs(module: Any, runtime: Runtime, recording: Recording) -> Itera
             yield
 
 
-def _replaces_metrics(runtime: Runtime, recording: Recording) -> bool:
-    """Whether calls of torchmetrics are intercepted, since a forward that is split or skips may change no module.
-
-    In any other forward they run as usual, so that the step may use a metric's value.
-    """
-    if runtime.is_auditing_whole_batch:  # the audit restores the metrics, as it does all modules
-        return False
-    return not recording.is_whole or runtime.is_skipping or runtime.is_comparing_real_run
-
-
 def _stand_ins(
     path: str, metric: nn.Module, runtime: Runtime, recording: Recording, stack: ExitStack
 ) -> dict[str, Any]:
     names = "forward", "update", "compute", "reset"
-    if is_measuring(runtime):
+    if runtime.rehearsals.phase is Phase.MEASURING:
         clone = copy.deepcopy(metric)
         return {name: getattr(clone, name) for name in names}
     if runtime.options.tuning.forces_microbatches:  # there is no way back to the whole batch, should a value be used

@@ -1,14 +1,14 @@
 """Postpones a loss function's logging calls, so that each is made once, with the whole batch's values.
 
 In a check or a microbatch, the numbers and tensors in each postponed call become outputs of the loss, which the engine
-verifies and merges. A whole batch postpones its calls too, since its attempt may be abandoned.
+merges. A whole batch makes its calls at once.
 """
 
 from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from numbers import Real
 from typing import Any, NamedTuple, NoReturn
@@ -17,21 +17,21 @@ from torch import Tensor, nn
 
 from wavelet._utils._torch.tensors import version_of
 from wavelet._utils.attributes import replaced_attributes
-from wavelet.decisions.refusal import Code, Refusal, Refused
+from wavelet.batch.rows import CannotSplit
 from wavelet.devices import map_tensors
 from wavelet.model.outputs import SHAPES, is_cache
 
-_USES_METRIC = Refusal(Code.OUTPUT, "the step uses the value of a metric")
+_USES_METRIC = "the step uses the value of a metric, which microbatches have only after the last of them"
 
 
 class Pending:
     """A placeholder for the result of a postponed call.
 
-    It may be passed to another postponed call. Computing with it raises `Refused`, and the batch is repeated unsplit.
+    It may be passed to another postponed call. Computing with it raises, which in the check keeps batches whole.
     """
 
     def _refuse(self, *_: Any, **__: Any) -> NoReturn:
-        raise Refused(*_USES_METRIC)
+        raise CannotSplit(_USES_METRIC)
 
     __bool__ = __float__ = __str__ = __format__ = __getitem__ = __iter__ = _refuse
     __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = __truediv__ = __rtruediv__ = _refuse
@@ -53,7 +53,7 @@ class Pending:
 class StaleState(Pending):
     """A placeholder for the state of a metric whose update is postponed.
 
-    Any use raises `Refused`, even as an argument of a postponed call, and the batch is repeated unsplit.
+    Any use raises, even as an argument of a postponed call.
     """
 
     __hash__ = Pending._refuse
@@ -80,26 +80,17 @@ class Recording:
     """The postponed calls of one forward.
 
     Attributes:
-        is_whole: Whether the forward has the whole batch and is not a rehearsal, so that its gradient may be kept.
-            Nothing needs merging then, and the calls keep their arguments.
-        has_all_samples: Whether the forward has the whole batch, even if only in a rehearsal such as an audit.
+        is_whole: Whether the forward has the whole batch and is not a rehearsal, so that it postpones nothing.
         notes: Values that the integration stores with the forward and handles by itself, such as the loss weight or
             TRL's metrics.
     """
 
-    def __init__(self, *, is_whole: bool, has_all_samples: bool = False) -> None:
+    def __init__(self, *, is_whole: bool) -> None:
         self._calls: list[_Call] = []
         self._originals: dict[int, tuple[Tensor, int]] = {}  # by the id of a scalar's copy: the scalar and its version
         self._results: dict[Pending, Any] = {}
         self.is_whole = is_whole
-        self.has_all_samples = has_all_samples
         self.notes: dict[str, Any] = {}
-
-    def copy(self) -> Recording:
-        """Return a recording with its own list of the calls so far."""
-        twin = copy.copy(self)
-        twin._calls = list(self._calls)
-        return twin
 
     def postponed(self, name: str, function: Callable[..., Any]) -> Callable[..., Pending]:
         """Return a replacement for ``function`` that records each call under ``name``, and returns a `Pending`."""
@@ -116,6 +107,8 @@ class Recording:
 
     def postponing_logs(self, owner: object, names: Iterable[str]) -> AbstractContextManager[None]:
         """Return a context in which the named methods of ``owner``, if it has them, are postponed and return None."""
+        if self.is_whole:
+            return nullcontext()
 
         def record(name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
             self.postponed(name, function)(*args, **kwargs)
@@ -130,7 +123,7 @@ class Recording:
     def _snapshot(self, value: Any) -> Any:
         """Copy a tensor, since the step may write to it later, as in ``self.log("term", loss); loss += penalty``."""
         if isinstance(value, StaleState):
-            raise Refused(*_USES_METRIC)
+            raise CannotSplit(_USES_METRIC)
         if not isinstance(value, Tensor):
             return value
         copied = value.detach().clone()
@@ -172,12 +165,6 @@ class Recording:
             # which would distort a metric.
             outputs[SHAPES + call.name] = str(layout)
         return outputs
-
-    def filled(self, value: Any) -> Any:
-        """Return ``value`` with each `Pending` in it replaced by the result of its call. Call `replay` first."""
-        if not self._results:
-            return value
-        return _map(value, lambda leaf: self._results[leaf] if isinstance(leaf, Pending) else leaf)
 
     def replay(self, outputs: Mapping[str, Any]) -> Any:
         """Make the calls with the merged ``outputs``, which include the loss, and return the last one's result."""

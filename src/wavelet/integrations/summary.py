@@ -38,15 +38,13 @@ class _EngineBatches:
         self._wordings: dict[str, str] = {}  # the latest full text of each reason
 
     def count(self, schedule: Schedule) -> None:
-        from wavelet.waves.schedules.schedule import reworded_for_user  # only now, since its package imports torch
-
         if optimizations := _optimizations_of(schedule):
             self._num_optimized += 1
             self._optimizations.update(optimizations)
         else:
             reason = NUMBER.sub("", schedule.reason)
             self._reasons[reason] += 1
-            self._wordings[reason] = reworded_for_user(schedule.reason) or "no optimization found anything to do"
+            self._wordings[reason] = schedule.reason or "no optimization found anything to do"
 
     def lines(self) -> Iterator[str]:
         if num_batches := self._num_optimized + self._reasons.total():

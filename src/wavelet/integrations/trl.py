@@ -36,6 +36,15 @@ def is_a(trainer: Any, *names: str) -> bool:
     return any(base.__module__.startswith("trl.") and base.__name__ in names for base in type(trainer).__mro__)
 
 
+def switches_adapters(trainer: Any) -> bool:
+    """Whether the loss turns the adapters off to get its reference model. The adapters are frozen while off."""
+    return (
+        is_a(trainer, "DPOTrainer", "KTOTrainer")
+        and trainer.ref_model is None
+        and not trainer.args.precompute_ref_log_probs
+    )
+
+
 def has_pairs(trainer: Any) -> bool:
     """Whether batches hold all chosen answers, followed by all rejected ones."""
     return is_a(trainer, "DPOTrainer", "RewardTrainer")
@@ -49,15 +58,6 @@ def uses_stock_loss(trainer: Any) -> bool:
     methods = (getattr(type(trainer), name, None) for name in ("compute_loss", "_compute_loss"))
     is_unchanged = all(method is None or method.__module__.startswith("trl.") for method in methods)
     return is_a(trainer, "SFTTrainer", "DPOTrainer", "RewardTrainer") and is_unchanged and not trainer.compute_loss_func
-
-
-def switches_adapters(trainer: Any) -> bool:
-    """Whether the loss turns the adapters off to get its reference model. The adapters are frozen while off."""
-    return (
-        is_a(trainer, "DPOTrainer", "KTOTrainer")
-        and trainer.ref_model is None
-        and not trainer.args.precompute_ref_log_probs
-    )
 
 
 def split_pairs(batch: Mapping[str, Any]) -> tuple[int, Callable[[list[int]], Any]]:
@@ -105,19 +105,6 @@ def _on_this_rank(trainer: Any) -> Iterator[dict[str, list[float]]]:
     gathers = dict.fromkeys(("gather", "gather_for_metrics"), torch.atleast_1d) if uses_stock_loss(trainer) else {}
     with separate_metrics(trainer) as metrics, replaced_attributes(trainer.accelerator, **gathers):
         yield metrics
-
-
-@contextmanager
-def whole_metrics(trainer: Any, inputs: Mapping[str, Any], parts: Parts) -> Iterator[None]:
-    """Put the metrics of a whole batch into ``parts``, in place of those of an earlier attempt."""
-    if not uses_stock_loss(trainer):
-        yield
-        return
-    weights = _weights(trainer, inputs)
-    with _on_this_rank(trainer) as metrics:
-        yield
-    parts.clear()
-    parts.update((name, [(value, weights.get(name, 1)) for value in values]) for name, values in metrics.items())
 
 
 @contextmanager

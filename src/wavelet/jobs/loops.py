@@ -14,7 +14,6 @@ import torch
 from wavelet.devices import move
 from wavelet.devices.device import autocasting
 from wavelet.engine import Wavelet
-from wavelet.engine.common.step import Step
 
 if TYPE_CHECKING:
     from wavelet.jobs.job import Job
@@ -115,7 +114,7 @@ class PlainLoop:
 
 
 class WavesLoop:
-    """Trains a job with Wavelet's engine. Batches that may overlap are queued until their update's last one comes.
+    """Trains a job with Wavelet's engine.
 
     Args:
         options: Keyword arguments for `wavelet.Wavelet`, such as ``waves``, ``update``, ``accumulate`` or ``budget``.
@@ -134,38 +133,15 @@ class WavesLoop:
             scheduler=job.scheduler,
             **options,
         )
-        self._waiting: list[Any] = []
-        self._steps: list[Step] = []  # submit() fills this list with the results of the waiting batches
 
     def step(self, batch: Any) -> ReadLoss:
-        engine = self.engine
-        if not self._waiting and not (engine.accumulate > 1 and engine.runtime.gains_from_many(batch)):
-            handle = engine.step(batch)
-            return lambda: float(handle.loss)
-        steps, index = self._steps, len(self._waiting)
-        self._waiting.append(move(batch, None, copy=True))  # the loader may fill the same memory again
-        if engine.runtime.num_accumulated + len(self._waiting) == engine.accumulate:
-            self.submit()
-
-        def read_loss() -> float:
-            if not steps:
-                self.submit()
-            return float(steps[index].loss)
-
-        return read_loss
-
-    def submit(self) -> None:
-        """Run the queued batches through ``engine.step_many``."""
-        if self._waiting:
-            waiting, steps, self._waiting, self._steps = self._waiting, self._steps, [], []
-            steps += self.engine.step_many(waiting)
+        handle = self.engine.step(batch)
+        return lambda: float(handle.loss)
 
     def drain(self) -> None:
-        self.submit()
         self.engine.drain()
 
     def flush(self) -> None:
-        self.submit()
         self.engine.flush()
 
     def __enter__(self) -> WavesLoop:
@@ -175,11 +151,7 @@ class WavesLoop:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if kind is not None:
-            self.engine.__exit__(kind, error, trace)
-            return
-        with self.engine:
-            self.submit()
+        self.engine.__exit__(kind, error, trace)
 
 
 def drive(

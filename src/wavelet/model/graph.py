@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from torch import Tensor, nn
@@ -20,7 +20,6 @@ from wavelet._utils._torch.autograd import (
     set_node_number,
 )
 from wavelet._utils._torch.tensors import base_of, without_dispatch_modes
-from wavelet.decisions.refusal import Code, Feature, Refusal
 from wavelet.model.writes import has_own_storage
 
 
@@ -62,16 +61,6 @@ class Graph:
         graph.leaves = {node: leaf for node, leaf in self.leaves.items() if is_kept(leaf)}
         return graph
 
-    def leaves_below(self, nodes: Iterable[Any]) -> list[Tensor]:
-        """Return the leaves that ``nodes`` pass a gradient on to."""
-        waiting = list(nodes)
-        seen = set(waiting)
-        while waiting:
-            below = {node for node, _ in waiting.pop().next_functions if node is not None} - seen
-            seen |= below
-            waiting += below
-        return [leaf for node, leaf in self.leaves.items() if node in seen]
-
     def activation_bytes(self) -> int:
         """Return the memory that the graph holds for its backward, without the parameters."""
         held = (
@@ -83,18 +72,18 @@ class Graph:
         storages = {tensor.untyped_storage() for tensor in held if not isinstance(base_of(tensor), nn.Parameter)}
         return sum(storage.nbytes() for storage in storages)
 
-    def obstacle(self) -> Refusal | None:
-        """Say why the backward must run alone on the caller's thread; None if it need not.
+    def obstacle(self) -> str:
+        """Say why the backward must run alone on the caller's thread, or return an empty string.
 
         Recomputation runs module code and swaps the global random state, both of which the next forward uses too.
         """
         if name := self.python_function:
-            return Refusal(Code.HIDDEN_CODE, f"the backward runs Python code ({name})", Feature.SECOND_WAVE)
+            return f"the backward runs Python code ({name})"
         if reason := self_tests.obstacle(self_tests.SECOND_WAVE):
-            return Refusal(Code.TORCH_INTERFACE, reason, Feature.SECOND_WAVE)
+            return reason
         if any(map(has_hooks, self.nodes)):
-            return Refusal(Code.RECOMPUTES, "the backward recomputes or unpacks activations", Feature.SECOND_WAVE)
-        return None
+            return "the backward recomputes or unpacks activations"
+        return ""
 
 
 def interleave(graphs: Sequence[Graph]) -> None:

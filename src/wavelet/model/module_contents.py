@@ -13,7 +13,6 @@ from __future__ import annotations
 import operator
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
 from itertools import chain
 from typing import Any, ClassVar, Literal, NamedTuple
 
@@ -124,23 +123,6 @@ class ModuleContents:
         """Yield the `changes` that concern buffers."""
         for table in self._buffer_tables:
             yield from (change for change in _changes_in(table) if change.is_buffer)
-
-    @contextmanager
-    def accepting_new_buffers(self) -> Iterator[None]:
-        """Treat the buffers that are replaced inside this context as if they had been there from the start."""
-        unchanged = [
-            (table, key, buffer)
-            for table in self._buffer_tables
-            if table.holds == "members"
-            for key, buffer in table.copy.items()
-            if table.live.get(key) is buffer
-        ]
-        yield
-        for table, key, old in unchanged:
-            new = table.live.get(key)
-            if new is not old:
-                table.copy[key] = new
-                self.buffers = [(name, new if buffer is old else buffer) for name, buffer in self.buffers]
 
     def restore(self) -> None:
         """Undo the changes. Containers keep their identity, since other objects may hold them too."""

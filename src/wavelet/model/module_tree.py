@@ -29,7 +29,6 @@ class ModuleTree:
 
     _is_scripted: bool
     _contents: ModuleContents | None
-    _above_embeddings: list[nn.Module] | None
 
     def __init__(self, root: nn.Module) -> None:
         self.root = root
@@ -65,17 +64,6 @@ class ModuleTree:
         if kind not in self._by_kind:
             self._by_kind[kind] = [module for module in self.modules if isinstance(module, kind)]
         return self._by_kind[kind]
-
-    def above_embeddings(self) -> list[nn.Module]:
-        """Return the modules that have an embedding table, at any depth."""
-        if self._above_embeddings is None:
-            above: set[str] = set()
-            for path, module in self.root.named_modules(remove_duplicate=False):
-                if isinstance(module, nn.Embedding):
-                    names = path.split(".")
-                    above.update(".".join(names[:length]) for length in range(len(names) + 1))
-            self._above_embeddings = [module for path, module in self.named_modules if path in above]
-        return self._above_embeddings
 
     def _make_lists(self) -> None:
         self.named_modules = list(self.root.named_modules())

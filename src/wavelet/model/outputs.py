@@ -23,11 +23,6 @@ def is_cache(value: Any) -> bool:
     return any(base.__name__.endswith("Cache") for base in type(value).__mro__)
 
 
-def needs_padding(outputs: Mapping[str, Any]) -> bool:
-    """Whether the outputs are the arguments of postponed calls, such as metrics, which may count the padding."""
-    return any(str(name).startswith(SHAPES) for name in outputs)
-
-
 def without_caches(outputs: Mapping[str, Any]) -> dict[str, Any]:
     """Drop the caches, which training does not use and microbatches cannot put together. Nested caches become None."""
 

@@ -50,11 +50,6 @@ def has_own_storage(value: Any) -> bool:
     return has_storage(value) and not value.is_nested
 
 
-def as_tuple(value: Any) -> tuple[Any, ...]:
-    """Return the items of an index or a result that may be one value or a plain tuple."""
-    return value if type(value) is tuple else (value,)
-
-
 def as_sequence(target: Any) -> Sequence[Any]:
     """Return the items of an argument that may be one tensor or a list of tensors."""
     return target if isinstance(target, (list, tuple)) else (target,)

@@ -13,7 +13,6 @@ from torch import Tensor
 from torch.autograd.graph import GradientEdge
 from torch.utils.hooks import RemovableHandle
 
-from wavelet._utils.blame import delegate
 from wavelet.model.graph import Graph
 from wavelet.waves.turns import Stopped, Turns
 from wavelet.waves.weight_gradients import Lookup, WeightGradient, find_weight_gradients
@@ -161,7 +160,7 @@ class Backward:
         try:
             # Autograd computes only what leads to these inputs, and so skips the weight gradients that are ours.
             inputs: Any = [*self._leaves, *(GradientEdge(weight.node, 0) for weight in self.weights)]
-            delegate(torch.autograd.backward, self._losses.pop(), inputs=inputs if self.weights else None)
+            torch.autograd.backward(self._losses.pop(), inputs=inputs if self.weights else None)
             self._has_ended = True
             self._accumulation.notify()
             self._work_off()

@@ -15,12 +15,12 @@ import torch
 from torch import Tensor
 
 from wavelet._utils._torch.profiler import profiler_range
-from wavelet.decisions.refusal import Refusal
 from wavelet.devices import flushes_denormals
 from wavelet.devices.cpu import threads_to_restore
-from wavelet.model.graph import Graph, interleave
+from wavelet.model.graph import Graph, interleave, saved_by_nodes
 from wavelet.tape.scopes import leave_alone, on_this_thread
 from wavelet.waves.backward import Accumulation, Backward
+from wavelet.waves.overlap.hazards import Hazards
 from wavelet.waves.progress_events import Watcher
 from wavelet.waves.schedules import Action, Schedule
 from wavelet.waves.turns import NoProgressError, Stopped, Turns
@@ -34,14 +34,14 @@ class Forwarded(NamedTuple):
         graph: The loss's autograd graph; None for torch's own ``backward()``, which needs a serial schedule.
         watcher: The callbacks that are told when the backward is done, so that a forward which waits for memory can go
             on.
-        obstacle: The reason why the rest of the batch must run serially, or None.
+        obstacle: The reason why the rest of the batch must run serially, or an empty string.
         around: Returns the context in which the backward runs.
     """
 
     loss: Tensor | None
     graph: Graph | None
     watcher: Watcher
-    obstacle: Refusal | None = None
+    obstacle: str = ""
     around: Callable[[], AbstractContextManager[Any]] = nullcontext
 
 
@@ -56,8 +56,19 @@ class Work(ABC):
     """Called during the last backward with parameters whose gradient is complete."""
 
     @abstractmethod
-    def forward(self, index: int, turns: Turns) -> Forwarded:
-        """Run the forward of a microbatch."""
+    def forward(self, index: int, turns: Turns, guard: AbstractContextManager[Any]) -> Forwarded:
+        """Run the forward of a microbatch. The user's code must run inside ``guard``, which protects the backwards."""
+
+    is_concurrent = False
+    """Whether backwards run beside forwards even in a serial schedule, as they do on two streams of a GPU."""
+
+    def before_call(self) -> None:
+        """Run before each torch function of a forward that may overlap a backward."""
+        return
+
+    def after_waiting(self) -> None:
+        """Run when such a forward has waited for all backwards, because it would have disturbed them."""
+        return
 
     def last_loss(self, loss: Tensor) -> Tensor:
         """Return what the last backward starts from, given its weighted loss."""
@@ -73,26 +84,22 @@ class Executor:
 
     Args:
         timeout: The seconds without progress before a wait raises `NoProgressError`.
-
-    Attributes:
-        num_failures: The number of runs that have raised. Each leaves its exception in a reference cycle.
     """
 
     def __init__(self, device: torch.device, timeout: float) -> None:
-        self.num_failures = 0
         self._device, self._timeout = device, timeout
         self._lanes: dict[int, _Lane] = {}
         self._turns = Turns(timeout)
         weakref.finalize(self, _stop, self._lanes)
 
-    def run(self, schedule: Schedule, work: Work) -> Refusal | None:
+    def run(self, schedule: Schedule, work: Work) -> str:
         """Add the gradients of all microbatches to ``.grad``. Raises the first error of any wave, unchanged.
 
         Args:
             work: Runs the forward of each microbatch and returns its loss. The executor runs the backwards.
 
         Returns:
-            The obstacle that made the batch run serially in spite of ``schedule``, or None.
+            The obstacle that made the batch run serially in spite of ``schedule``, or an empty string.
         """
         turns, threads = self._turns, torch.get_num_threads()
         threads_afterwards = threads_to_restore()
@@ -104,7 +111,6 @@ class Executor:
             return obstacle
         except BaseException as error:
             turns.fail(error)
-            self.num_failures += 1
             self._turns = Turns(self._timeout)
             _stop(self._lanes, 1.0 if isinstance(turns.failure, NoProgressError) else turns.timeout)
             if not isinstance(error, Stopped):
@@ -119,9 +125,9 @@ class Executor:
         """End the threads."""
         _stop(self._lanes)
 
-    def _run(self, schedule: Schedule, work: Work, accumulation: Accumulation, threads: int) -> Refusal | None:
+    def _run(self, schedule: Schedule, work: Work, accumulation: Accumulation, threads: int) -> str:
         turns, last = accumulation.turns, schedule.microbatches - 1
-        obstacle: Refusal | None = None
+        obstacle = ""
         started: list[tuple[Action, threading.Event]] = []
         tasks: dict[tuple[str, int], Callable[[], None]] = {}
         forwarded: dict[int, Forwarded] = {}
@@ -138,6 +144,12 @@ class Executor:
             if turns.failure is not None:
                 raise Stopped
 
+        def wait_inside_forward() -> None:
+            wait(None)
+            work.after_waiting()
+
+        overlaps = last > 0 and (schedule.waves > 1 or work.is_concurrent)
+        hazards = Hazards(wait_inside_forward, work.before_call) if overlaps else None
         for action in schedule.actions:
             index = action.microbatch
             wait(None if obstacle else action.after)
@@ -145,7 +157,7 @@ class Executor:
                 use_threads(threads if obstacle else action.threads)
             if action.kind == "forward":
                 with _range(action):
-                    forwarded[index] = work.forward(index, turns)
+                    forwarded[index] = _forward(work, index, turns, None if obstacle else hazards)
                 obstacle = obstacle or forwarded[index].obstacle
                 if index in backwards:
                     tasks["backward", index], tasks["weights", index] = self._tasks(
@@ -243,6 +255,15 @@ def without_autocast(device: torch.device) -> AbstractContextManager[Any]:
     """Leave an autocast that the user has opened around the engine's call."""
     is_on = torch.amp.is_autocast_available(device.type) and torch.is_autocast_enabled(device.type)
     return torch.autocast(device.type, enabled=False) if is_on else nullcontext()
+
+
+def _forward(work: Work, index: int, turns: Turns, hazards: Hazards | None) -> Forwarded:
+    if hazards is None:
+        return work.forward(index, turns, nullcontext())
+    forwarded = work.forward(index, turns, hazards)
+    hazards.require_no_hidden_write()
+    hazards.add([] if forwarded.graph is None or forwarded.obstacle else saved_by_nodes(forwarded.graph, 0))
+    return forwarded
 
 
 def _range(action: Action) -> AbstractContextManager[Any]:

@@ -176,15 +176,6 @@ def find_weight_gradients(graph: Graph, microbatches: int = 1, *, is_alone: bool
         found = kept
 
 
-def continues_product(result: Tensor) -> None:
-    """Mark ``result`` as a further chunk of the previous product, so that the two count as one use of a weight."""
-    node: Any = result.grad_fn
-    while type(node).__name__ in ("IndexSelectBackward0", "SliceBackward0"):  # the product has had added rows
-        node = node.next_functions[0][0]
-    if node is not None:
-        node.metadata[_CONTINUES] = True
-
-
 def _product(node: Any, graph: Graph) -> WeightGradient | None:
     *biases, _, weight = (below for below, _ in node.next_functions)
     if transposed := type(weight).__name__ == "TBackward0" and graph.uses[weight] == 1:

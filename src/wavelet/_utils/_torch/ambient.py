@@ -68,18 +68,26 @@ class Ambient(NamedTuple):
             yield
 
 
+class Bystander:
+    """Marks a mode of Wavelet's own that need not see the operators which the tape replaces."""
+
+
 def has_usual_dispatch() -> bool:
     """Whether no mode, transform, tracer or forward derivative observes this thread's operators.
 
-    A default device is a function mode too, but changes no operator that is given a device.
+    A default device is a function mode too, but changes no operator that is given a device. A `Bystander` does not
+    count either.
     """
-    if torch._C._len_torch_dispatch_stack() or is_in_transform():
+    dispatch_modes = map(torch._C._get_dispatch_stack_at, range(torch._C._len_torch_dispatch_stack()))
+    if not all(isinstance(mode, Bystander) for mode in dispatch_modes) or is_in_transform():
         return False
     if forward_ad._current_level >= 0 or torch._C._is_tracing():
         return False
     if not num_function_modes():
         return True
-    return all(type(mode) is DeviceContext for mode in torch.overrides._get_current_function_mode_stack())
+    return all(
+        isinstance(mode, (DeviceContext, Bystander)) for mode in torch.overrides._get_current_function_mode_stack()
+    )
 
 
 def is_in_function() -> bool:

@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
 from torch.autograd.function import BackwardCFunction
 from torch.nn.utils import parametrize
 from torch.utils import checkpoint
-from torch.utils.hooks import RemovableHandle
 
-_Hook = TypeVar("_Hook")
 ALLOCATION_EVENT = torch._C._profiler._EventType.Allocation
 is_profiling = torch._C._autograd._profiler_enabled
 StopRecomputationError = checkpoint._StopRecomputationError
@@ -90,25 +87,10 @@ def saved(node: Any, name: str) -> Any:
     return getattr(node, f"_saved_{name}")
 
 
-def shape_of(node: Any, output: int = 0) -> tuple[int, ...]:
-    """Return the shape of a tensor that a node's forward made. A nested tensor has none, and counts as empty.
-
-    ``output`` is the index of that tensor among the forward's outputs.
-    """
-    metadata = node._input_metadata[output]
-    return (0,) if metadata.is_nested_tensor else tuple(metadata.shape)
-
-
 def is_recomputed(node: Any, name: str) -> bool:
     """Return whether reading a saved value would run a checkpointed forward again."""
     hook = getattr(getattr(node, f"_raw_saved_{name}", None), "unpack_hook", None)
     return getattr(hook, "__module__", None) == checkpoint.__name__
-
-
-def not_a_users_hook(pack: _Hook) -> _Hook:
-    """Mark a pack hook as internal. From torch 2.16 on, selective checkpointing raises under an unmarked hook."""
-    vars(pack).update(_checkpoint_internal=True, _user_hooks=None)
-    return pack
 
 
 def is_in_backward() -> bool:
@@ -136,20 +118,6 @@ def gradient_hook_tables(tensor: Tensor) -> list[dict[int, Any]]:
     return [table for table in (tensor._backward_hooks, tensor._post_accumulate_grad_hooks) if table]
 
 
-def next_hook_number() -> int:
-    """Return the key that the next hook will have in its table, whatever it is registered on."""
-    return RemovableHandle.next_id
-
-
-def remove_users_hooks(tensors: Iterable[Tensor], first_number: int) -> None:
-    """Remove the gradient hooks whose keys are ``first_number`` or higher, except torch's and Wavelet's."""
-    for hooks in (table for tensor in tensors for table in gradient_hook_tables(tensor)):
-        for number, hook in list(hooks.items()):
-            owner = getattr(getattr(hook, "func", hook), "__module__", None) or ""
-            if number >= first_number and not owner.startswith(("torch.", "wavelet.")):
-                del hooks[number]
-
-
 def has_hooks(node: Any) -> bool:
     """Whether a node saved a tensor through hooks, as activation checkpointing and offloading do.
 
@@ -166,7 +134,3 @@ def has_hooks(node: Any) -> bool:
 @cache
 def _saved_names(kind: type) -> tuple[str, ...]:
     return tuple(name for name in dir(kind) if name.startswith("_raw_saved_"))
-
-
-LOG_SOFTMAX_BACKWARD = torch.ops.aten._log_softmax_backward_data
-"""Its arguments are the gradient, the log-probabilities, the dimension and the input's dtype."""

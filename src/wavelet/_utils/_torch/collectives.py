@@ -6,17 +6,16 @@ at a batch that may be repeated is stopped before it has sent anything.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import ExitStack
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from wavelet._utils._torch.ambient import Bystander
 from wavelet._utils._torch.patches import NoticingPatch, wrap_attribute
 from wavelet._utils._torch.tensors import TorchDispatchMode, schema_of, tree_leaves
-from wavelet._utils.blame import delegate
 
 _FUNCTIONAL = ("all_", "reduce_scatter", "broadcast")
 _COMMUNICATING_METHODS = (
@@ -31,11 +30,6 @@ def has_other_ranks() -> bool:
     return dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
 
 
-def noticing_collectives(notice: Callable[[], object]) -> AbstractContextManager[None]:
-    """Call ``notice`` before each collective that this thread calls through ``torch.distributed``. It may raise."""
-    return _PATCH.reporting_to(lambda *_: notice())
-
-
 def _install(stack: ExitStack) -> None:
     for name in list(vars(dist.ProcessGroup)):
         if name.lstrip("_").startswith(_COMMUNICATING_METHODS):
@@ -45,7 +39,7 @@ def _install(stack: ExitStack) -> None:
 _PATCH = NoticingPatch("collectives", _install)
 
 
-class LocalCollectives(TorchDispatchMode):
+class LocalCollectives(TorchDispatchMode, Bystander):
     """Answers this thread's collectives with copies of its own values, in the shapes that the ranks would send.
 
     With ``varies``, every second copy of floats is halved. Equal shards would give a head of two classes equal logits,
@@ -71,7 +65,7 @@ class LocalCollectives(TorchDispatchMode):
         if func.namespace == "_c10d_functional" and func.__name__.startswith(_FUNCTIONAL):
             self.count += 1
             return _functional(func, args)
-        return delegate(func, *args, **(kwargs or {}))
+        return func(*args, **(kwargs or {}))
 
 
 def _in_place(func: Any, args: Any, *, varies: bool) -> Any:

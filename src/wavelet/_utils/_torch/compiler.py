@@ -23,20 +23,6 @@ def eager() -> AbstractContextManager[None]:
 
 
 @contextmanager
-def noticing_compiled_calls(notice: Callable[[], None]) -> Iterator[None]:
-    """Like `eager`, and call ``notice`` whenever code on this thread would otherwise have run compiled.
-
-    ``notice`` must not raise, since the compiler would not restore its state.
-    """
-    outer, _local.notice = getattr(_local, "notice", None), notice
-    try:
-        with eager():
-            yield
-    finally:
-        _local.notice = outer
-
-
-@contextmanager
 def preparing_compiled_calls(prepare: Callable[[], None]) -> Iterator[None]:
     """Call ``prepare`` before any thread enters a compiled function, when no guard has been checked yet."""
     _preparations.append(prepare)

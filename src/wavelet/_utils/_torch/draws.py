@@ -75,16 +75,6 @@ def used_by_other_threads() -> set[GlobalGenerator]:
     return _used_by_others.copy() if _PATCH.is_installed else set()
 
 
-def used_by_both() -> set[GlobalGenerator]:
-    """Return the generators that both another thread and the loss have used, other than for dropout masks."""
-    return used_by_other_threads() & _used_by_training
-
-
-def is_used_by_other_threads(generator: object) -> bool:
-    """Whether a generator that the loss holds is a global one from which another thread has drawn."""
-    return any(generator is _INSTANCES[used] for used in used_by_other_threads())
-
-
 def _is_training_thread() -> bool:
     return bool(_PATCH.listeners) or threading.current_thread().name.startswith(_OWN_THREADS)
 

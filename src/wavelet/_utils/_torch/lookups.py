@@ -19,7 +19,6 @@ from torch.optim import Optimizer
 
 from wavelet._utils._torch.compiler import preparing_compiled_calls
 from wavelet._utils._torch.patches import Patch, lend_attribute
-from wavelet._utils.blame import delegate
 
 _finishers: list[Callable[[], None]] = []
 
@@ -54,12 +53,12 @@ def _install(stack: ExitStack) -> None:
 
 def _update(value: object) -> None:
     if issubclass(kind := type(value), AwaitsUpdate):
-        delegate(kind.drain_engine)
+        kind.drain_engine()
 
 
 def _updating_attribute(original: Any) -> Any:
     def __getattr__(module: nn.Module, name: str) -> Any:
-        value = delegate(original, module, name)
+        value = original(module, name)
         _update(value)
         return value
 
@@ -68,7 +67,7 @@ def _updating_attribute(original: Any) -> Any:
 
 def _updating_parameters(original: Any) -> Any:
     def named_parameters(module: nn.Module, *args: Any, **kwargs: Any) -> Iterator[tuple[str, nn.Parameter]]:
-        for name, parameter in delegate(original, module, *args, **kwargs):
+        for name, parameter in original(module, *args, **kwargs):
             _update(parameter)
             yield name, parameter
 
@@ -99,7 +98,7 @@ def _updating_assigned_value(original: Any) -> Any:
     def __setattr__(tensor: Tensor, name: str, value: Any) -> None:
         if name == "data":
             _update(value)
-        delegate(original, tensor, name, value)
+        original(tensor, name, value)
 
     return __setattr__
 
@@ -109,8 +108,8 @@ def _finishing_first(original: Any) -> Any:
 
     def trace(*args: Any, **kwargs: Any) -> Any:
         for finish in list(_finishers):
-            delegate(finish)
-        return delegate(original, *args, **kwargs)
+            finish()
+        return original(*args, **kwargs)
 
     return trace
 

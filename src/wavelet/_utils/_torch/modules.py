@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import operator
 import threading
-import traceback
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterable
+from contextlib import ExitStack
 from typing import Any
 
 import torch
@@ -22,11 +21,6 @@ _backward_hook_tables = operator.attrgetter("_backward_hooks", "_backward_pre_ho
 _HOOK_KEY = -1
 """A fixed key for the global hook. Registering it would give a new key each time, and so recompile compiled code."""
 _local = threading.local()
-
-
-def is_converting_module() -> bool:
-    """Return whether this thread is inside ``Module.to`` or a similar method, which also converts the gradients."""
-    return any(frame.f_code is nn.Module._apply.__code__ for frame, _ in traceback.walk_stack(None))
 
 
 def has_forward_hooks(module: nn.Module) -> bool:
@@ -59,20 +53,6 @@ def child_table(module: nn.Module) -> dict[str, nn.Module | None]:
     return module._modules
 
 
-@contextmanager
-def watching_modules(notice: Callable[[nn.Module], None]) -> Iterator[None]:
-    """Call ``notice`` before this thread calls any module or replaces one of its buffers, except in compiled code."""
-    if getattr(_local, "notice", None) is not None:  # an outer context is watching
-        yield
-        return
-    _local.notice = notice
-    try:
-        with _PATCH.applied():
-            yield
-    finally:
-        _local.notice = None
-
-
 def _before_call(module: nn.Module, _: Any) -> None:
     if not torch.compiler.is_dynamo_compiling() and (notice := getattr(_local, "notice", None)) is not None:
         notice(module)
@@ -93,30 +73,9 @@ def _install(stack: ExitStack) -> None:
 _PATCH = Patch("module calls", _install)
 
 
-def has_backward_hooks(module: nn.Module) -> bool:
-    """Return whether a hook runs before or after the module's backward."""
-    return bool(module._backward_hooks or module._backward_pre_hooks)
-
-
 def any_has_backward_hooks(modules: Iterable[nn.Module]) -> bool:
     """Return whether any module `has_backward_hooks`. Each step asks that, so it makes no Python call for a module."""
     return any(map(any, map(_backward_hook_tables, modules)))
-
-
-def has_node_hooks(module: nn.Module) -> bool:
-    """Return whether the module has legacy ``register_backward_hook`` hooks, which see the last node of its forward."""
-    return bool(module._backward_hooks) and not module._is_full_backward_hook
-
-
-@contextmanager
-def without_backward_hooks(modules: Iterable[nn.Module]) -> Iterator[None]:
-    """Temporarily remove the modules' backward hooks and backward pre-hooks."""
-    with ExitStack() as stack:
-        for module in filter(has_backward_hooks, modules):
-            for table in (module._backward_hooks, module._backward_pre_hooks):
-                stack.callback(table.update, dict(table))
-                table.clear()
-        yield
 
 
 def has_any_hooks(module: nn.Module) -> bool:

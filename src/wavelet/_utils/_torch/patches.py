@@ -12,8 +12,6 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
-from wavelet._utils.blame import delegate
-
 PATCHES: dict[str, Patch] = {}
 """All patches, by their names."""
 
@@ -74,7 +72,7 @@ class NoticingPatch(Patch):
         def report_and_call(*args: Any, **kwargs: Any) -> Any:
             for listener in self.listeners:
                 listener(args, kwargs)
-            return delegate(original, *args, **kwargs)
+            return original(*args, **kwargs)
 
         return report_and_call
 

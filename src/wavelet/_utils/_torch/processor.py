@@ -141,14 +141,6 @@ def current() -> Processor:
     )
 
 
-def allows_tf32_on_gpu() -> bool:
-    """Whether torch's settings let a GPU round the float32 operands of matrix products to TensorFloat-32."""
-    matmul = torch.backends.cuda.matmul
-    if hasattr(torch.backends, "fp32_precision"):
-        return bool(matmul.fp32_precision == "tf32")
-    return bool(matmul.allow_tf32)  # torch 2.8 has only the older switch
-
-
 def _bf16_units() -> Bf16Units:
     machine = platform.machine().lower()
     if machine in ("x86_64", "amd64"):

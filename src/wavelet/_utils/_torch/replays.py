@@ -16,7 +16,6 @@ import torch
 
 from wavelet._utils._torch.interception import is_out_of_reach
 from wavelet._utils._torch.patches import NoticingPatch, wrap_attribute
-from wavelet._utils.blame import delegate
 
 REPLAYS = "the loss saves or restores the random state, so it may rely on its dropout masks"
 
@@ -68,7 +67,7 @@ class _RandomModule(ModuleType):
 def _noticed(function: Callable[..., Any]) -> Callable[..., Any]:
     def call(*args: Any, **kwargs: Any) -> Any:
         _notice()
-        return delegate(function, *args, **kwargs)
+        return function(*args, **kwargs)
 
     return call
 

@@ -2,31 +2,22 @@
 
 from __future__ import annotations
 
-import re
-import sys
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
 from torch import Tensor, UntypedStorage
 from torch._ops import OpOverload, OpOverloadPacket
-from torch._prims_common import suggest_memory_format
 from torch.utils import _python_dispatch, _pytree
 
 from wavelet._utils._torch.patches import NoticingPatch
-from wavelet._utils.blame import delegate
 
 TorchDispatchMode = _python_dispatch.TorchDispatchMode
 without_subclass_overrides = torch._C.DisableTorchFunctionSubclass
 without_dispatch_modes = _python_dispatch._disable_current_modes
 tree_leaves = _pytree.tree_leaves
 tree_map_only = _pytree.tree_map_only
-suggested_layout = suggest_memory_format
-"""Returns the memory format that torch's kernels infer for a tensor, and use for their results."""
-GROUPED_PRODUCT = torch._grouped_mm
-"""The operator behind ``F.grouped_mm``. Its argument ``offs`` gives the row at which each group ends."""
-_BYTE = torch.zeros((), dtype=torch.int8, device="cpu")
 _NO_MEMORY = "an extension reads the memory of a tensor that is not computed yet"
 _GUARDS_CONSTANT_POINTERS = hasattr(torch._C, "_set_storage_data_ptr_access_error_msg")
 """Only torch's builds for CUDA can make the untyped ``const_data_ptr()`` raise too."""
@@ -67,15 +58,6 @@ def version_of(tensor: Tensor) -> int:
     return 0 if tensor.is_inference() else tensor._version
 
 
-def watch_for_writes(tensor: Tensor) -> Callable[[], bool]:
-    """Return a function that tells whether a tensor has been written since. It does not keep the tensor's memory."""
-    with without_dispatch_modes():
-        alias = tensor.detach()
-        alias.data = tensor.new_empty(0)  # it still shares the counter of writes
-    version = version_of(alias)
-    return lambda: version_of(alias) != version
-
-
 def base_of(tensor: Tensor) -> Tensor | None:
     """Return the tensor that this one is a view of."""
     return tensor._base
@@ -107,27 +89,6 @@ def is_plain_memory(tensor: Tensor) -> bool:
     return is_dense and tensor.is_cpu and has_storage(tensor) and not (tensor._is_zerotensor() or tensor.is_neg())
 
 
-def lacks_memory(tensor: Tensor) -> bool:
-    """Return whether a tensor is a wrapper of ``torch.func``, or only stands for zeros, as a missing tangent does."""
-    return not has_storage(tensor) or tensor._is_zerotensor()
-
-
-def is_last_held_elsewhere(leaves: list[Tensor]) -> bool:
-    """Return whether Python code refers to the graph leaf ``leaves[-1]`` from anywhere but this list.
-
-    Whether the graph's own reference counts depends on the version of torch, so a new leaf serves for comparison.
-    """
-    with torch.enable_grad():
-        unheld = [torch.zeros((), device="cpu", requires_grad=True)]
-        _graph = unheld[-1].clone()
-    return sys.getrefcount(leaves[-1]) > sys.getrefcount(unheld[-1])
-
-
-def is_python_integer(scalar: Tensor) -> bool:
-    """Return whether the tensor is a Python integer that torch has wrapped, and so takes the other operand's dtype."""
-    return scalar.dtype == torch.int64 and torch.result_type(scalar, _BYTE) == torch.int8
-
-
 def wrapper_of(
     kind: type[Tensor], shape: tuple[int, ...], dtype: torch.dtype, device: torch.device, *, requires_grad: bool = False
 ) -> Any:
@@ -144,36 +105,9 @@ def wrapper_of(
     return wrapper
 
 
-def reshaped_in_place(tensor: Tensor, shape: tuple[int, ...]) -> Tensor:
-    """Give a tensor that nothing else holds another shape, without making the result a view."""
-    result: Tensor = torch.ops.aten._unsafe_view(tensor, shape)
-    return result
-
-
 def safe_softmax(scores: Tensor) -> Tensor:
     """Return the softmax over the last dimension, with zeros for a row that is masked entirely, as attention has."""
     return torch._safe_softmax(scores, -1)
-
-
-def is_higher_order(operator: Any) -> bool:
-    """Return whether an operator takes functions as arguments, as ``torch.cond`` does. It has no schema."""
-    return isinstance(operator, torch._ops.HigherOrderOperator)
-
-
-def is_custom_operator(operator: Any) -> bool:
-    """Return whether something is an operator of ``torch.ops`` that a library has registered."""
-    is_operator = isinstance(operator, (torch._ops.OpOverload, torch._ops.OpOverloadPacket))
-    return is_operator and not str(operator).startswith("aten.")
-
-
-def unknown_higher_order(error: object) -> str:
-    """Return the higher-order operator that an error of torch 2.8 names as unsupported by a mode, or an empty string.
-
-    Later versions pass such an operator to the mode instead of raising.
-    """
-    is_candidate = isinstance(error, NotImplementedError)
-    found = re.match(r"There was no rule registered for HOP (\w+)", str(error)) if is_candidate else None
-    return found[1] if found else ""
 
 
 def schema_of(operator: Any) -> Any:
@@ -188,22 +122,13 @@ def dispatch_modes() -> list[TorchDispatchMode]:
     return _get_current_dispatch_mode_stack()
 
 
-def noticing_resizes(notice: Callable[[int], object]) -> AbstractContextManager[None]:
-    """Call ``notice`` with the id of each storage that this thread resizes, as `storage_id` gives it.
-
-    Libraries that shard or offload weights free a tensor's memory and allocate it again. No mode sees that, and the new
-    memory holds arbitrary values until the library has filled it.
-    """
-    return _PATCH.reporting_to(notice)
-
-
 def _install(stack: ExitStack) -> None:
     inherited = UntypedStorage.resize_  # from a class that is written in C, and so cannot be changed
 
     def resize_(storage: Any, size: int) -> Any:
         for notice in _PATCH.listeners:
             notice(storage._cdata)
-        return delegate(inherited, storage, size)
+        return inherited(storage, size)
 
     setattr(UntypedStorage, "resize_", resize_)  # noqa: B010
     stack.callback(delattr, UntypedStorage, "resize_")

@@ -12,21 +12,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-
-def is_plain_ddp(wrapper: Any) -> bool:
-    """Whether DDP only broadcasts buffers in its forward and reduces gradients in its backward."""
-    return not (
-        type(wrapper).forward is not nn.parallel.DistributedDataParallel.forward
-        or "forward" in vars(wrapper)
-        or wrapper.static_graph
-        or wrapper.mixed_precision
-        or wrapper._delay_all_reduce_params
-        or wrapper._use_python_reducer
-        or wrapper._join_config.enable
-        or hasattr(wrapper, "buffer_hook")
-    )
-
-
 JOIN = "Join"
 
 
@@ -55,22 +40,10 @@ def ignores_parameters(model: nn.Module) -> bool:
     return bool(ignored) and any(name in ignored for name, _ in model.named_parameters())
 
 
-def involves_other_ranks(wrapper: Any) -> bool:
-    """Whether a call of DDP's forward would now communicate, or make the next backward do so."""
-    return bool(torch.is_grad_enabled() or wrapper.will_sync_module_buffers() or wrapper._join_config.enable)
-
-
 def broadcast_buffers_if_due(wrapper: Any) -> None:
     """Broadcast the buffers if DDP's forward would."""
     if wrapper.will_sync_module_buffers():
         wrapper._sync_buffers()
-
-
-def broadcast_buffers_early(wrapper: Any) -> None:
-    """Broadcast the buffers now if DDP's next forward would, and not again in that forward."""
-    if is_plain_ddp(wrapper) and wrapper.will_sync_module_buffers():
-        wrapper._sync_buffers()
-        wrapper.require_forward_param_sync = False
 
 
 def pass_through_ddp(wrapper: Any, loss: Tensor) -> Tensor:
@@ -80,27 +53,6 @@ def pass_through_ddp(wrapper: Any, loss: Tensor) -> Tensor:
         wrapper._pre_forward(loss)
     passed: Tensor = wrapper._post_forward(loss)
     return passed
-
-
-def is_fsdp_module(module: nn.Module) -> bool:
-    """Whether ``fully_shard`` was called on this very module."""
-    return hasattr(module, "_get_fsdp_state")
-
-
-def may_return_lazily(module: Any, own_hooks: int) -> bool:
-    """Whether a module is FSDP2's root, keeps its weights after the forward, and has no hook that needs its outputs.
-
-    ``own_hooks`` is the number of forward hooks that Wavelet has registered on the module.
-    """
-    state = module._get_fsdp_state()
-    groups = getattr(state, "_fsdp_param_groups", None) or filter(None, [state._fsdp_param_group])
-    is_unseen = len(module._forward_hooks) == own_hooks + 1 and state._mp_policy.output_dtype is None
-    return bool(state._is_root) and is_unseen and not any(group._reshard_after_forward for group in groups)
-
-
-def begin_backward(root: Any, *_: Any) -> None:
-    """Run FSDP2's pre-backward hook, which the gradient of one of the root's outputs would normally trigger."""
-    root._get_fsdp_state()._pre_backward(None)
 
 
 def reduces_each_backward(model: nn.Module) -> bool:

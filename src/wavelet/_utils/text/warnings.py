@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import inspect
 import warnings
-from collections.abc import Iterator
-from contextlib import contextmanager
 
 
 class WaveletWarning(UserWarning):
@@ -54,18 +52,3 @@ def warn(message: str, category: type[WaveletWarning]) -> None:
     while frame and frame.f_globals.get("__name__", "").partition(".")[0] in ("wavelet", "torch", "contextlib"):
         frame, level = frame.f_back, level + 1
     warnings.warn(message, category, stacklevel=level)
-
-
-@contextmanager
-def without_recurring_warnings() -> Iterator[None]:
-    """Ignore the warnings that the real forward will give too. A `KernelWarning` comes only once, so it is kept."""
-    caught: list[warnings.WarningMessage] = []
-    try:
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("ignore")
-            warnings.simplefilter("always", KernelWarning)
-            yield
-    finally:
-        for warning in caught:
-            if warning.category is KernelWarning:
-                warn(str(warning.message), KernelWarning)

@@ -146,19 +146,6 @@ class Winograd(DirectSum):
         return grad_images if needs_images else None, grad_weight
 
 
-class FallingBack(Winograd):
-    """Runs Winograd's algorithm and then torch's, so that a memory measurement covers calls that fall back."""
-
-    def convolve(self, images: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
-        super().convolve(images, weight, bias)
-        return DirectSum.convolve(self, images, weight, bias)
-
-    def gradients(self, gradient: Tensor, images: Tensor, weight: Tensor, needs: Needs) -> ConvolutionGradients:
-        self._has_refused_images = False
-        super().gradients(gradient, images, weight, needs)
-        return DirectSum.gradients(self, gradient, images, weight, needs)
-
-
 class Depthwise(DirectSum):
     """Depthwise convolution, which has one filter per channel."""
 
@@ -290,21 +277,6 @@ def algorithm_for(images: Tensor, weight: Tensor, window: SquareWindow, groups: 
     height, width = window.output_sides(images.shape)
     has_few_pixels = len(images) * height * width <= _MAX_UNFOLDED_GROWTH * len(weight)
     return Unfolded if window.is_native and has_few_pixels else DirectSum
-
-
-def bounded_algorithm_for(
-    images: Tensor, weight: Tensor, window: SquareWindow, groups: int, *, is_measuring: bool
-) -> type[DirectSum]:
-    """Choose the algorithm under a memory budget.
-
-    The memory of a call with ``is_measuring`` is an upper bound for calls with other samples and other values.
-    """
-    if is_measuring and groups == 1 and _has_filters_for_winograd(weight, window):
-        return FallingBack
-    algorithm = algorithm_for(images, weight, window, groups)
-    if algorithm in (Winograd, Depthwise) or window == _SINGLE_PIXELS:
-        return algorithm
-    return DirectSum  # the choice among the others depends on the number of samples
 
 
 def _suits_blocks(weight: Tensor, window: SquareWindow) -> bool:

@@ -13,8 +13,6 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from wavelet._utils.blame import delegate
-
 _MIN_FILTERS = 32 * 32
 """The fewest 3 × 3 filters for which Winograd's algorithm saves more time than the two copies take."""
 
@@ -39,9 +37,9 @@ class InsideSubclass(TorchFunctionMode):
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         if func is not torch.conv2d:
-            return delegate(func, *args, **kwargs)
+            return func(*args, **kwargs)
         if types:
             return NotImplemented  # torch then asks the subclass, and this mode stays on
         if may_gain_inside_subclass(args):
             return self._convolve(func, (args[0].as_subclass(Tensor), *args[1:]), kwargs)
-        return delegate(func, *args, **kwargs)
+        return func(*args, **kwargs)

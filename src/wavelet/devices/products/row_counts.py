@@ -24,18 +24,6 @@ class Steps(NamedTuple):
         step = max(self.least, power_of_two_below // self.per_doubling)
         return math.ceil(count / step) * step
 
-    def worst_case(self, count: int) -> int:
-        """Return a permitted number that adds as large a share as rounding adds to any number from ``count`` on."""
-        return self.rounded(count + max(self.least, math.ceil(count / self.per_doubling)))
-
-    def num_up_to(self, count: int) -> int:
-        """Return how many permitted numbers there are up to ``count``."""
-        num_permitted, permitted = 0, self.least
-        while permitted <= count:
-            num_permitted += 1
-            permitted = self.rounded(permitted + 1)
-        return num_permitted
-
 
 FINE = Steps(least=16, per_doubling=8)
 """These add about 4% of work. A tile of AMX has 16 rows, so a finer step would save nothing."""

@@ -6,17 +6,12 @@ kernel. On a processor without such units, torch's own 16-bit kernel takes sever
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from wavelet._utils._torch.autograd import SelfContainedFunction
-from wavelet._utils._torch.processor import HALVES
-from wavelet._utils._torch.tensors import is_plain_memory
-
-_PRODUCTS = frozenset({"mm", "addmm", "bmm", "baddbmm"})
 
 
 class WidenedProduct(SelfContainedFunction):
@@ -55,21 +50,6 @@ class WidenedProduct(SelfContainedFunction):
             left, right = (wide.t(), inputs.float()) if ctx.transposes else (inputs.float().t(), wide)
             grad_weight = _multiply(left, right).to(dtype)
         return grad_bias, grad_inputs, grad_weight, None
-
-
-def can_be_widened(name: str, args: Sequence[Any]) -> bool:
-    """Whether an ATen operator is a product of 16-bit matrices in main memory."""
-    if name not in _PRODUCTS or args[0].dtype not in HALVES:
-        return False
-    return all(is_plain_memory(arg) and arg.dtype == args[0].dtype for arg in args)
-
-
-def run_widened(func: Any, args: Sequence[Tensor], kwargs: dict[str, Any]) -> Tensor:
-    """Run an operator that `can_be_widened` in float32. This works below autograd, as in a dispatch mode."""
-    factors = {name: value for name, value in kwargs.items() if name != "out"}
-    result: Tensor = func.overloadpacket(*(arg.float() for arg in args), **factors)
-    out: Tensor | None = kwargs.get("out")
-    return result.to(args[0].dtype) if out is None else out.resize_(result.shape).copy_(result)
 
 
 def _multiply(left: Tensor, right: Tensor) -> Tensor:

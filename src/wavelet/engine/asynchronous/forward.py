@@ -35,11 +35,12 @@ from wavelet.engine.asynchronous.user_state import UserState
 from wavelet.engine.asynchronous.validation import Leaves
 from wavelet.engine.asynchronous.wave import Wave
 from wavelet.engine.common.options import Options
-from wavelet.engine.runner.attempts.shares import GradientRequest
+from wavelet.engine.runner.shares import GradientRequest
 from wavelet.exchange import Exchange
 from wavelet.model.buffers_and_attributes import ABSENT, BufferSlots, Slot, write
 from wavelet.model.loss import num_targets, split_result
-from wavelet.safety.state.snapshot import Snapshot
+from wavelet.model.snapshot import Snapshot
+from wavelet.tape.scopes import leave_alone, on_this_thread
 
 
 @dataclass
@@ -264,7 +265,9 @@ class Forward:
         """Ask for the gradient that the wave's own backward would compute."""
 
         def factor(given: float | None, targets: float | None) -> float:
-            weight, _ = copy.copy(self._weights).weigh(given, targets, part.samples)  # copied: the attempt may fail
+            weight, _ = copy.copy(self._weights).weigh(
+                given, targets, part.samples
+            )  # copied, since `run` weighs it again
             return factor_of(weight)
 
         counts = self._is_divided
@@ -278,6 +281,7 @@ class Forward:
         is_watched = wave.num_batches < NUM_WATCHED_FORWARDS and self._num_waves > 1
         with (
             refuse_hidden_state(wave.replica.model) if is_watched else nullcontext(),
+            on_this_thread(leave_alone),
             autocasting(self._device.device, self._autocast),
         ):
             loss, weight, outputs = split_result(self._loss(wave.replica.model, batch))

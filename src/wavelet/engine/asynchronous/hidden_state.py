@@ -14,7 +14,7 @@ from wavelet._utils._torch.tensors import version_of
 from wavelet.devices import tensors_in
 from wavelet.devices.fingerprint import fingerprints
 from wavelet.model.compiling import is_compiled
-from wavelet.safety.state.snapshot import Snapshot
+from wavelet.model.snapshot import Snapshot
 
 
 @contextmanager

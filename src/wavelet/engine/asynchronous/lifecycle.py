@@ -17,7 +17,6 @@ from wavelet.engine.common.fork import quiet_before_fork
 from wavelet.engine.common.runtime import OneCall
 from wavelet.exchange import Exchange, ExchangeError
 from wavelet.exchange.transport.channel import AmongRanks
-from wavelet.safety.state.drains import draining
 from wavelet.waves.turns import NoProgressError
 
 
@@ -120,12 +119,11 @@ class Lifecycle:
 
     def settle(self) -> None:
         """Drain: wait for all waves, and publish the newest state to the user's model and optimizer."""
-        with draining():
-            self.wait(self._is_idle)
-            if self.running:
-                self._device.leave()
-                self.running = False
-                self.user_state.publish()
+        self.wait(self._is_idle)
+        if self.running:
+            self._device.leave()
+            self.running = False
+            self.user_state.publish()
 
     @property
     def serializes_waves(self) -> bool:

@@ -1,10 +1,10 @@
-"""Computes a wave's gradient with the default rule's `Runner`, and so with its skipping, kernels and audits.
+"""Computes a wave's gradient with the default rule's `Runner`, and so with its skipping and kernels.
 
 A rule decides which weights a batch sees and what becomes of its gradient, but not what runs at the same time. So each
 batch can have either of two schedules, and ranks need not agree on it:
 
-1. If the runner chooses any feature, it runs the forward and the backward on the caller's thread, with all threads, and
-   verifies them. The wave's thread then only exchanges and updates, beside the next batch.
+1. If the batch is large enough to gain, the runner runs the forward and the backward on the caller's thread, with all
+   threads. The wave's thread then only exchanges and updates, beside the next batch.
 2. Otherwise the batch runs on staggered replicas. `Forward` runs its forward, and the wave's thread its backward.
 
     1.  tick-wave | forward, backward | exchange, update  | forward, backward |
@@ -16,14 +16,11 @@ batch can have either of two schedules, and ranks need not agree on it:
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 
-from wavelet._utils.phases import Phase, listening
+from wavelet._utils.attributes import replaced_attributes
 from wavelet._utils.text.warnings import OptionWarning, warn
 from wavelet.devices import Cpu, Device, make_own_device
 from wavelet.engine.asynchronous.hidden_state import plain_tensors
@@ -31,15 +28,16 @@ from wavelet.engine.asynchronous.validation import needs_plain_forwards
 from wavelet.engine.asynchronous.wave import Wave, WaveGroup
 from wavelet.engine.common.options import Options
 from wavelet.engine.optimizers import together
-from wavelet.engine.runner.attempts.shares import GradientRequest, Shares
+from wavelet.engine.runner.chooser import TOO_SMALL
 from wavelet.engine.runner.context import BatchContext
+from wavelet.engine.runner.describing import PLAIN_BY_OPTIONS
 from wavelet.engine.runner.model import Model
-from wavelet.engine.runner.ranks.peers import Peers
+from wavelet.engine.runner.peers import Peers
 from wavelet.engine.runner.runner import Runner
+from wavelet.engine.runner.shares import GradientRequest, Shares
 from wavelet.exchange import Alone
-from wavelet.optimizations.microbatches.split import TOO_SMALL
+from wavelet.microbatches.rehearsal import RehearsalClock
 from wavelet.waves.schedules import Schedule
-from wavelet.waves.schedules.schedule import WHOLE_BY_OPTIONS
 
 NUM_WATCHED_FORWARDS = 2
 """The number of each replica's first forwards that are checked for hidden state.
@@ -58,8 +56,8 @@ class ComputedPart(NamedTuple):
 def against_runners(options: Options, model: nn.Module, device: Device) -> str:
     """Return why all batches of an engine run on staggered replicas, or an empty string."""
     tuning = options.tuning
-    if not tuning.has_fast_path:  # options that allow splitting always allow the fast path
-        return WHOLE_BY_OPTIONS
+    if tuning.switches is None and not tuning.asks_for_microbatches:
+        return PLAIN_BY_OPTIONS
     if setting := needs_plain_forwards(options, model):
         return f"an asynchronous rule has no fast path with {setting}"
     if not isinstance(device, Cpu) and not tuning.forces_microbatches:
@@ -68,18 +66,19 @@ def against_runners(options: Options, model: nn.Module, device: Device) -> str:
 
 
 class Runners:
-    """One runner for each replica. They share their verdicts, so that a check or an audit of one holds for all.
+    """One runner for each replica. They share their findings, so that a check of one holds for all.
 
     Args:
         obstacle: The reason from `against_runners` why no runner can be used, or an empty string.
 
     Attributes:
-        checkers: The runners' components that call the loss function without training.
-        running: The runner that is computing the current batch, or None.
+        is_running: Whether a runner is computing the current batch.
         schedule: The schedule of the last batch that was offered, without regard to the other waves.
     """
 
-    def __init__(self, waves: WaveGroup, device: Device, options: Options, obstacle: str) -> None:
+    def __init__(
+        self, waves: WaveGroup, device: Device, options: Options, obstacle: str, clock: RehearsalClock
+    ) -> None:
         self._waves = waves
         self._device = device
         self._options = options
@@ -87,17 +86,15 @@ class Runners:
         for wave in () if obstacle else waves.waves:
             model = Model(wave.replica.model, together(None), compile=False)
             own_device = make_own_device(model.device)
-            first = self._runners[0] if self._runners else None
-            self._runners.append(Runner(model, together(None), own_device, Alone(), options, waves.num_waves, first))
-        self.checkers = [checker for runner in self._runners for checker in runner.checkers]
+            self._runners.append(Runner(model, together(None), own_device, Alone(), options, waves.num_waves, clock))
+            self._runners[-1].chooser.findings = self._runners[0].chooser.findings
         self.schedule = Schedule("serial", reason=obstacle)
-        self.running: Runner | None = None
-        self._unwarned = sorted(options.tuning.asked)
-        if obstacle:
-            self._warn_of_ignored_options(obstacle)
+        self.is_running = False
+        if obstacle and options.tuning.switches is not None and options.tuning.switches.skip:
+            warn(f"skip=True has no effect, because {obstacle}.", OptionWarning)
 
     def offer(self, wave: Wave, batch: Any, number: int, request: GradientRequest) -> ComputedPart | None:
-        """Compute the gradient of a wave's part of batch ``number``, or return None if no feature would be used.
+        """Compute the gradient of a wave's part of batch ``number``, or return None to leave it to the wave.
 
         ``request`` gives the factor by which the gradient is multiplied. The gradient is left in the replica's
         ``.grad``.
@@ -105,33 +102,17 @@ class Runners:
         if not self._runners:
             return None
         runner = self._runners[wave.index]
-        context = BatchContext(batch, runner.workspace.model, self._options.tuning, number)
-        obstacle = self._against(runner, context)
-        if obstacle:
-            self._warn_of_ignored_options(obstacle)
-        else:
-            obstacle = self._against_first_batches(context)
-        if obstacle:
+        context = BatchContext(batch, runner.model, self._options.tuning, number)
+        if obstacle := self._against(context) or self._against_first_batches(context):
             if obstacle != self.schedule.reason:
                 self.schedule = Schedule("serial", reason=obstacle)
             return None
-        self._unwarned.clear()  # From now on, the runner knows which options have an effect.
-        peers = _OtherWaves(on_begin=self._wait_for_backwards)
-        with self._running(runner):
-            shares = runner.run_unless_plain(context, request, peers)
+        self._waves.turns.wait(lambda: not self._waves.in_backward)
+        peers = _LastLoss()
+        with self._device.with_all_threads(), replaced_attributes(self, is_running=True):
+            shares = runner.run(context, request, peers)
         self.schedule = runner.schedule
-        self._tell_others(runner.workspace.model)
-        return None if shares is None else ComputedPart(shares, peers.last_loss)
-
-    def note_outside(self, module: nn.Module) -> None:
-        """Register a module outside the replicas, whose attributes are restored after each discarded call."""
-        for runner in self._runners:
-            runner.workspace.model.note_outside(module)
-
-    def note_watched(self) -> None:
-        """Note a read of ``engine.checking``."""
-        for runner in self._runners:
-            runner.auditor.note_watched()
+        return ComputedPart(shares, peers.last_loss)
 
     def close(self) -> None:
         """End the runners' threads."""
@@ -140,69 +121,36 @@ class Runners:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the runners' findings, which decide how later batches run."""
-        return {"in_place": self._runners[0].findings()} if self._runners else {}
+        findings = self._runners[0].chooser.state_dict() if self._runners else {}
+        return {"in_place": {"findings": findings, "budget": None}}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the runners' findings. States up to 0.5.0 hold at most the verdicts on splitting."""
+        """Restore the runners' findings."""
         if self._runners:
-            self._runners[0].load_findings(state.get("in_place") or {"verdicts": state.get("verdicts", {})})
+            self._runners[0].chooser.load_state_dict(state["in_place"]["findings"])
 
-    def _against(self, runner: Runner, context: BatchContext) -> str:
+    def _against(self, context: BatchContext) -> str:
         """Return why the batch is not offered to the runner, or an empty string."""
         if context.tuning.forces_microbatches:
             return ""
-        if runner.chooser.fast_paths.is_tiny(context):  # changing the thread count would slow down a tiny batch
-            return TOO_SMALL.text
+        if context.is_tiny:  # changing the thread count would slow down a tiny batch
+            return TOO_SMALL
         return self._options.tool.against_extra_calls()
 
     def _against_first_batches(self, context: BatchContext) -> str:
         """Return why a replica's first batches must show how it uses its tensor attributes, or an empty string."""
         if context.tuning.forces_microbatches:
             return ""
-        # Only a plain forward shows whether it reads such a tensor, since the runner's snapshots read them all.
+        # Only a plain forward shows whether it reads such a tensor, since the runner looks at them all.
         if self._waves.num_waves > 1 and context.number < NUM_WATCHED_FORWARDS * self._waves.num_waves:
             replica = context.model.module
             if names := list(plain_tensors(replica, but=self._options.tool.unused_modules(replica))):
                 return f"the first batches run plainly, to show whether {names[0]!r} carries state between them"
         return ""
 
-    @contextmanager
-    def _running(self, runner: Runner) -> Iterator[None]:
-        """Pause user code on other threads, since undoing a call of the loss would undo that code's changes too."""
-        caller = threading.get_ident()
 
-        @contextmanager
-        def before_check(phase: Phase) -> Iterator[None]:
-            if threading.get_ident() == caller:
-                self._wait_for_backwards()
-            yield
-
-        with self._waves.hook_lock.held(), listening(before_check), self._device.with_all_threads():
-            self.running = runner
-            try:
-                yield
-            finally:
-                self.running = None
-
-    def _warn_of_ignored_options(self, cause: str) -> None:
-        """Warn once of each option that the user has set to True, and that needs a runner."""
-        while self._unwarned:
-            warn(f"{self._unwarned.pop(0)}=True has no effect, because {cause}.", OptionWarning)
-
-    def _wait_for_backwards(self) -> None:
-        self._waves.turns.wait(lambda: not self._waves.in_backward)
-
-    def _tell_others(self, source: Model) -> None:
-        """Pass on what a check or a forward has shown about the loss, which the other replicas may never check."""
-        for model in (runner.workspace.model for runner in self._runners):
-            if source.need_for_one_call is not None:
-                model.note_need_for_one_call(source.need_for_one_call)
-            for module in list(source.others.values()):
-                model.note_outside(module)
-
-
-class _OtherWaves(Peers):
-    """The `Peers` of a wave's runner. No other rank sees an attempt, since only verified gradients are sent."""
+class _LastLoss(Peers):
+    """The `Peers` of a wave's runner. It sends nothing, since the wave's thread does that afterwards."""
 
     last_loss: Tensor | None = None
 

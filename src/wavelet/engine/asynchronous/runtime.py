@@ -35,7 +35,6 @@ from wavelet.engine.common.runtime import Runtime
 from wavelet.engine.common.state import check_state, common_state, load_common, on_device, waves_of
 from wavelet.engine.common.step import Step
 from wavelet.engine.optimizers import HyperParameters
-from wavelet.engine.runner.runner import Runner
 from wavelet.exchange import Alone, Share
 from wavelet.waves.memory import NewPath
 from wavelet.waves.memory.plan import Plan
@@ -112,9 +111,7 @@ class ReplicaRuntime(Runtime):
                 raise
             self._lifecycle.order_collectives()
             self._rounds.num_batches += 1
-            return StepInFlight(
-                self._rounds.num_batches - 1, submitted, self._turns, self._waves.hook_lock, self._division.single
-            )
+            return StepInFlight(self._rounds.num_batches - 1, submitted, self._turns, self._division.single)
 
     def _submit_part(self, part: Part) -> SubmittedPart:
         """Run the forward of a part, and submit its backward and update to its wave."""
@@ -192,8 +189,6 @@ class ReplicaRuntime(Runtime):
             self._user_state.give_optimizer()
         self._separate_if_trained()
         self._apply_modes(wave)
-        if self._private_state is not None:
-            self._private_state.look_if_due(wave.index, wave.num_batches)
         self._user_state.read_buffers()
         return self._user_state.read()
 
@@ -301,8 +296,6 @@ class ReplicaRuntime(Runtime):
                     self._lifecycle.check_open()
                     self._close_round()
                     self._lifecycle.settle()
-                    if self._private_state is not None:
-                        self._private_state.look_at_all()
             finally:
                 self._lifecycle.end()
         self._lifecycle.end()
@@ -327,18 +320,7 @@ class ReplicaRuntime(Runtime):
             self._forward.schedules,
             has_ranks=self.exchange.num_ranks > 1,
             is_serialized=self._lifecycle.serializes_waves,
-            has_hooks=self._rule.has_hooks(0),
         )
-
-    @property
-    def runner(self) -> Runner | None:
-        return self._forward.runners.running if self.waves else None
-
-    @property
-    def checking(self) -> bool:
-        if self.waves:
-            self._forward.runners.note_watched()
-        return self.is_rehearsing
 
     def abandon(self, error: BaseException | None) -> None:
         self._lifecycle.end(error)
@@ -354,6 +336,11 @@ class ReplicaRuntime(Runtime):
 
     def stop_recording(self) -> None:
         self.memory.stop_recording()
+
+    @property
+    def is_in_runner(self) -> bool:
+        """Whether a `Runner` is calling the loss, and not a plain forward of a replica."""
+        return bool(self.waves) and self._forward.runners.is_running
 
     def trains(self, model: nn.Module) -> bool:
         """Whether ``model`` is a wave's replica, rather than a copy on which the loss is only checked."""
@@ -433,10 +420,8 @@ class ReplicaRuntime(Runtime):
 
     def _decide(self, waves: int = 2) -> None:
         """Create the waves, once their number is known."""
-        self.machinery = machinery = make_machinery(self.options, self._user_state, waves)
-        self._device, self.exchange, self._rule, self._waves, self._forward, self.memory, self._private_state = (
-            machinery
-        )
+        self.machinery = machinery = make_machinery(self.options, self._user_state, waves, self.rehearsals)
+        self._device, self.exchange, self._rule, self._waves, self._forward, self.memory = machinery
         self.waves, self._turns = machinery.waves.num_waves, machinery.waves.turns
         self._rounds = Rounds(machinery.rule, self._user_state.read())
         has_batch_norm = any(isinstance(module, BatchNorm) for module in self._user_state.model.modules())
@@ -444,7 +429,6 @@ class ReplicaRuntime(Runtime):
         self._division = Division(
             self.waves, min_samples, self.options.words.whole, again=self.options.memory_limit is None
         )
-        self._checkers = machinery.forward.runners.checkers
         self._lifecycle.begin(machinery)
         if self.waves > 1 and self._lifecycle.serializes_waves:
             warn(f"{IN_TURN}.", ScheduleWarning)

@@ -13,7 +13,6 @@ from wavelet.devices import Device, make_device
 from wavelet.devices.gradients import Gradients
 from wavelet.engine.asynchronous.forward import Forward
 from wavelet.engine.asynchronous.memory import Memory
-from wavelet.engine.asynchronous.private_state import PrivateState
 from wavelet.engine.asynchronous.replica import check_model, make_replicas
 from wavelet.engine.asynchronous.rules import IMPLEMENTATIONS
 from wavelet.engine.asynchronous.rules.rule import UpdateRule
@@ -28,6 +27,7 @@ from wavelet.engine.optimizers import LossScale
 from wavelet.exchange import Exchange, ExchangeRuntime, Setting, Share
 from wavelet.exchange.sync.rows import embeddings_of
 from wavelet.exchange.transport.fsdp import is_sharded
+from wavelet.microbatches.rehearsal import RehearsalClock
 from wavelet.model.buffers_and_attributes import BufferSlots
 
 _MIN_FUSED_ELEMENTS = 2**20
@@ -45,7 +45,6 @@ class Machinery(NamedTuple):
         waves: The replicas with the threads that run their backwards and updates.
         forward: Runs each forward on the caller's thread, and carries the buffers from one replica to the next.
         memory: Keeps the memory budget, if there is one.
-        private_state: Warns about Python state that diverges between the replicas; None if they share that state.
     """
 
     device: Device
@@ -54,10 +53,9 @@ class Machinery(NamedTuple):
     waves: WaveGroup
     forward: Forward
     memory: Memory
-    private_state: PrivateState | None
 
 
-def make_machinery(options: Options, user_state: UserState, num_waves: int) -> Machinery:
+def make_machinery(options: Options, user_state: UserState, num_waves: int, clock: RehearsalClock) -> Machinery:
     """Connect to the other ranks and build the components. With ``waves="auto"``, rank 0's number of waves is used.
 
     ``user_state`` holds the user's model and optimizer. They are copied for the waves, and ``user_state`` is then
@@ -102,17 +100,9 @@ def make_machinery(options: Options, user_state: UserState, num_waves: int) -> M
     embeddings = embeddings_of(model, only_sparse=not may_change_bits)
     sync = ReplicaSync(waves, rule, device, buffers, embeddings, bounded=bounded, has_runners=not obstacle)
     exchange.attach(Setting.of(sync))
-    runners = Runners(waves, device, options, obstacle)
-    private_state = None
-    if options.tool.shares_attributes:
-        runners.note_outside(model)
-    else:
-        refuses_state = num_waves == 1 or not options.tuning.forces_microbatches
-        private_state = PrivateState(options.loss, model, replicas, user_state.attributes, refuses_state=refuses_state)
+    runners = Runners(waves, device, options, obstacle, clock)
     forward = Forward(options, device, buffers, user_state, exchange, runners, weighs=make_rule.whole_rounds)
-    return Machinery(
-        device, exchange, rule, waves, forward, Memory(options.memory_limit, waves, rule, device), private_state
-    )
+    return Machinery(device, exchange, rule, waves, forward, Memory(options.memory_limit, waves, rule, device))
 
 
 class ReplicaSync(ExchangeRuntime):

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
 from wavelet.devices import HostValue
-from wavelet.engine.asynchronous.hook_lock import HookLock
 from wavelet.engine.asynchronous.wave import WaveTask
 from wavelet.engine.common.step import LostBatchError, Step
-from wavelet.optimizations.microbatches.merging import joined
+from wavelet.microbatches.merging import joined
 from wavelet.waves.turns import Turns
 
 
@@ -40,19 +38,15 @@ class StepInFlight(Step):
     Args:
         parts: The pieces into which the batch was divided among the waves; one for a whole batch.
         turns: Lets `wait` block until a wave is done, and knows which batches a failure has ended.
-        hook_lock: The lock that an update with hooks needs. A loss that waits for this step releases it meanwhile.
         single: The names of the outputs that do not have an entry for each sample.
     """
 
-    def __init__(
-        self, number: int, parts: Sequence[SubmittedPart], turns: Turns, hook_lock: HookLock, single: Collection[str]
-    ) -> None:
+    def __init__(self, number: int, parts: Sequence[SubmittedPart], turns: Turns, single: Collection[str]) -> None:
         self.number = number
         self._single = single
         self._parts = parts
         self._last = parts[-1].task.number
         self._turns = turns
-        self._hook_lock = hook_lock
 
     @property
     def loss(self) -> float:
@@ -102,8 +96,7 @@ class StepInFlight(Step):
         Raises:
             NoProgressError: No wave has made progress for the engine's ``timeout`` seconds.
         """
-        with nullcontext() if self.done else self._hook_lock.lent():
-            self._turns.wait(lambda: self.done or self._turns.lost(self._last), lambda: f"batch {self.number}")
+        self._turns.wait(lambda: self.done or self._turns.lost(self._last), lambda: f"batch {self.number}")
         self._raise_if_lost()
 
     def __repr__(self) -> str:

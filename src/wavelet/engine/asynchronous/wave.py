@@ -225,7 +225,6 @@ class WaveGroup:
 
     def __init__(self, replicas: Sequence[Replica], rule: UpdateRule, device: Device, timeout: float) -> None:
         self.turns = OrderedTurns(timeout)
-        self.hook_lock = rule.hook_lock
         self._offers = False
         self.waves = waves = [Wave(index, replica, rule, self.turns, device) for index, replica in enumerate(replicas)]
         self.turns.doing = lambda: "; ".join(f"the {wave.name} is {wave.doing}" for wave in waves)

@@ -14,7 +14,7 @@ from wavelet.engine.common.validation import check_switch
 from wavelet.engine.optimizers import UpdateSettings
 from wavelet.exchange import Choice
 from wavelet.exchange.choice import check_whole
-from wavelet.optimizations.kernels.registry import KERNELS
+from wavelet.tape.forward import Switches
 
 if TYPE_CHECKING:
     from wavelet.waves.memory.request import Request
@@ -27,146 +27,87 @@ class Tuning:
     """How batches are split and computed; see `wavelet.Wavelet`.
 
     Args:
-        is_explicit: Whether the user gave ``microbatches``, which then overrides a loaded state's way of splitting.
-        changes_bits: Whether results may round differently from the plain loop's. This is the default of the kernels'
-            switches, and the setting of the kernels that have no switch.
-        asked: The names of the fast path's switches that default to None and that the user has set to True.
+        microbatches: The number that the user has asked for, ``"auto"``, or None to split only if a budget needs it.
+        switches: The options with which models are optimized, or None if torch runs them alone.
     """
 
-    microbatches: int | Literal["auto"]
+    microbatches: int | Literal["auto"] | None
     trim: bool
     fused: bool
     all_threads: bool
     split: Callable[[Any], Any] | None
-    is_explicit: bool
-    skip: bool = False
-    fast_dropout: bool = False
-    chunk_loss: bool = False
-    channels_last: bool = False
-    fast_convolutions: bool = False
-    audit: int | Literal["auto"] | None = None
-    fast_attention: bool = False
-    fast_products: bool = False
-    changes_bits: bool = False
-    asked: frozenset[str] = frozenset()
+    switches: Switches | None
 
     @property
     def asks_for_microbatches(self) -> bool:
         """Whether the user has asked for microbatches, with ``"auto"`` or with a number above 1."""
-        return self.is_explicit and self.microbatches != 1
+        return self.microbatches not in (None, 1)
 
     @property
     def forces_microbatches(self) -> bool:
         """Whether batches are split even where that does not pay."""
-        return self.microbatches not in ("auto", 1)
-
-    @property
-    def has_fast_path(self) -> bool:
-        """Whether skipping or any kernel is switched on."""
-        return self.skip or self.fast_dropout or any(self.is_on(kernel.option) for kernel in KERNELS)
-
-    def is_on(self, option: str | None) -> bool:
-        """Return a switch of the fast path by its name, or for None the default that they all share."""
-        return self.changes_bits if option is None else bool(getattr(self, option))
+        return self.microbatches not in (None, "auto", 1)
 
     @classmethod
-    def of(
-        cls,
-        microbatches: Any,
-        trim: Any,
-        fused: Any,
-        all_threads: Any,
-        split: Any,
-        *,
-        divide: bool,
-        is_plain: bool,
-        bounded: bool,
-        wants_fast_path: bool = False,
-        skip: Any = None,
-        fast_dropout: Any = None,
-        chunk_loss: Any = True,
-        channels_last: Any = None,
-        fast_attention: Any = None,
-        fast_products: Any = None,
-        audit: Any = None,
-        fast_convolutions: Any = None,
-    ) -> Tuning:
-        """Validate the user's arguments, and fill in the defaults.
+    def of(cls, options: Mapping[str, Any], *, wants_fast_path: bool = False) -> Tuning:
+        """Validate these arguments of `wavelet.Wavelet`, and fill in the defaults of those that are missing.
 
-        With ``is_plain``, the defaults keep results bitwise equal to the plain loop's. ``bounded`` says that there is a
-        memory budget. ``wants_fast_path`` turns the fast path on by default even if batches are never split.
-
-        The other arguments are those of `wavelet.Wavelet`, as the user gave them.
+        ``wants_fast_path`` turns skipping and the kernels on by default even if the options ask for the plain loop.
 
         Raises:
             ValueError: An argument is invalid; the message names the first.
         """
+        microbatches, split = options.get("microbatches"), options.get("split")
         if microbatches not in (None, "auto"):
             check_whole("microbatches", microbatches)
-        if audit not in (None, "auto"):
-            check_whole("audit", audit)
-        if not divide and microbatches not in (None, "auto", 1):
+        if not options.get("divide", True) and microbatches not in (None, "auto", 1):
             raise ValueError(f"divide=False keeps batches whole, but microbatches={microbatches}: leave one out.")
-
-        count = number_of_microbatches(microbatches, divide=divide, is_plain=is_plain, bounded=bounded)
-        is_fast = count != 1 or wants_fast_path
-        switches = {
-            "skip": skip,
-            "fast_dropout": fast_dropout,
-            "channels_last": channels_last,
-            "fast_convolutions": fast_convolutions,
-            "fast_attention": fast_attention,
-            "fast_products": fast_products,
-        }
-
-        check_switch("trim", trim)
-        fused = _switch("fused", fused, default=not is_plain)
-        check_switch("all_threads", all_threads)
-        skip = _switch("skip", skip, default=trim and is_fast)
-        # Kernels round differently, so they are on by default only where the plain loop's bits are given up anyway.
-        changes_bits = skip or is_fast
-        channels_last = _switch("channels_last", channels_last, default=changes_bits or fast_convolutions is True)
-        tuning = cls(
-            microbatches=count,
-            trim=trim,
-            fused=fused,
-            all_threads=all_threads,
-            split=split,
-            is_explicit=microbatches is not None,
-            skip=skip,
-            fast_dropout=_switch("fast_dropout", fast_dropout, default=changes_bits),
-            chunk_loss=_switch("chunk_loss", chunk_loss, default=changes_bits),
-            channels_last=channels_last,
-            fast_convolutions=_switch("fast_convolutions", fast_convolutions, default=channels_last),
-            audit=audit,
-            fast_attention=_switch("fast_attention", fast_attention, default=changes_bits),
-            fast_products=_switch("fast_products", fast_products, default=changes_bits),
-            changes_bits=changes_bits,
-            asked=frozenset(name for name, value in switches.items() if value is True),
-        )
         if split is not None and not callable(split):
             raise ValueError(f"split is a {type(split).__name__}: it must be a function of a batch.")
-        return tuning
+        trim = _switch(options, "trim", default=True)
+        is_fast = wants_fast_path or not asks_for_plain_forwards(options)
+        return cls(
+            microbatches=microbatches if options.get("divide", True) else 1,
+            trim=trim,
+            fused=_switch(options, "fused", default=options.get("waves") != 1),
+            all_threads=_switch(options, "all_threads", default=True),
+            split=split,
+            switches=_switches(options, is_fast=is_fast, skips=trim and is_fast),
+        )
 
 
-def number_of_microbatches(
-    microbatches: int | Literal["auto"] | None, *, divide: bool, is_plain: bool, bounded: bool
-) -> int | Literal["auto"]:
-    """Return how many microbatches an engine's arguments ask for.
-
-    ``microbatches`` is None if the user has not given it. ``divide`` says whether batches may be split at all,
-    ``is_plain`` whether the defaults must keep the plain loop's exact results, and ``bounded`` whether there is a
-    memory budget.
-    """
-    if not divide:
-        return 1
-    if microbatches is not None:
-        return microbatches
-    return 1 if is_plain and not bounded else "auto"  # a budget may need microbatches even in one wave
+def asks_for_plain_forwards(options: Mapping[str, Any]) -> bool:
+    """Whether an engine's arguments ask for the plain loop's bits, unless a switch of its own says otherwise."""
+    microbatches = options.get("microbatches")
+    if microbatches == 1 or not options.get("divide", True):
+        return True
+    return options.get("waves") == 1 and microbatches is None and options.get("budget") is None
 
 
-def _switch(name: str, value: bool | None, *, default: bool) -> bool:
+def _switches(options: Mapping[str, Any], *, is_fast: bool, skips: bool) -> Switches | None:
+    if (audit := options.get("audit")) is not None:
+        check_whole("audit", audit)
+    skips = _switch(options, "skip", default=skips)
+    # Kernels round differently, so they are on by default only where the plain loop's bits are given up anyway.
+    changes_bits = skips or is_fast
+    channels_last = _switch(options, "channels_last", default=changes_bits or options.get("fast_convolutions") is True)
+    kernels = {
+        "channels_last": channels_last,
+        "fast_convolutions": _switch(options, "fast_convolutions", default=channels_last),
+        "fast_dropout": _switch(options, "fast_dropout", default=changes_bits),
+        "fast_attention": _switch(options, "fast_attention", default=changes_bits),
+        "fast_products": _switch(options, "fast_products", default=changes_bits),
+    }
+    chunk_loss = _switch(options, "chunk_loss", default=True)
+    if not skips and not any(kernels.values()):
+        return None
+    # None skips on a CPU, and True on a GPU too.
+    return Switches(skip=options.get("skip") if skips else False, chunk_loss=chunk_loss, audit=audit, **kernels)
+
+
+def _switch(options: Mapping[str, Any], name: str, *, default: bool) -> bool:
     """Return the user's setting, or the default for None."""
+    value: bool | None = options.get(name)
     if value is None:
         return default
     check_switch(name, value)
@@ -183,7 +124,7 @@ class Options:
         exchange: The description of how the ranks synchronize, such as ``AllReduce()``; None if the engine sends
             nothing itself.
         chosen: Whether Wavelet chooses the number of waves, so that the ranks must agree on it.
-        tuning: The switches for splitting, skipping, the kernels and audits, with their defaults filled in.
+        tuning: The switches for splitting, skipping and the kernels, with their defaults filled in.
         overlap_forward: Whether the user has asked for ``AllReduce(overlap_forward=True)``, even if in vain.
     """
 

@@ -6,7 +6,7 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -17,11 +17,11 @@ from wavelet.engine.common.step import Step
 from wavelet.engine.common.validation import check_scheduler
 from wavelet.engine.optimizers import members
 from wavelet.exchange import Exchange
+from wavelet.microbatches.rehearsal import RehearsalClock
 from wavelet.waves.progress_events import Event
 from wavelet.waves.schedules import Schedule
 
 if TYPE_CHECKING:
-    from wavelet.safety.state.rehearsal import CheckClock
     from wavelet.waves.memory.plan import Plan
 
 _Self = TypeVar("_Self", bound="Runtime")
@@ -49,24 +49,13 @@ class Scheduling:
         self._step_count = None
 
 
-class LossCaller(Protocol):
-    """The state of a runner's current call of the loss. `Runtime` documents the members."""
-
-    is_skipping: bool
-
-    @property
-    def is_comparing_real_run(self) -> bool: ...
-
-    @property
-    def is_auditing_whole_batch(self) -> bool: ...
-
-
 class Runtime(ABC):
     """Trains one model under one update rule. Methods that `wavelet.Wavelet` also has are documented there.
 
     Attributes:
         waves: The number of waves; 0 while ``waves="auto"`` has not decided.
         exchange: The object that synchronizes the ranks. It is set once the number of waves is decided.
+        rehearsals: Tells whether the loss runs for a check or a measurement, and how long those have taken.
     """
 
     waves: int
@@ -76,7 +65,7 @@ class Runtime(ABC):
         self.model, self.optimizer, self.scheduler, self.options = model, optimizer, scheduler, options
         self.update, self.accumulate = options.update, options.settings.accumulate
         self._scheduling = Scheduling(optimizer, scheduler)
-        self._checkers: Sequence[CheckClock] = ()
+        self.rehearsals = RehearsalClock()
 
     @abstractmethod
     def step(self, batch: Any) -> Step: ...
@@ -90,65 +79,13 @@ class Runtime(ABC):
     def backward_many(self, batches: Sequence[Any], scales: Sequence[float | Tensor], *, sync: bool) -> list[Step]:
         return [self.backward(batch, scale, sync=sync) for batch, scale in zip(batches, scales, strict=True)]
 
-    def gains_from_many(self, batch: Any) -> bool:
-        """Whether a loop should collect batches like this one for one call of `step_many` or `backward_many`."""
-        return False
-
     @property
-    def num_accumulated(self) -> int:
-        """How many batches of the next update `step` has taken, under the default rule."""
-        return 0
-
-    @property
-    @abstractmethod
-    def runner(self) -> LossCaller | None:
-        """The runner that calls the loss for the current batch; None for a plain forward of an asynchronous rule."""
-
-    @property
-    def is_skipping(self) -> bool:
-        """Whether the latest attempt at a batch that runs alone skips tokens."""
-        return self.runner is not None and self.runner.is_skipping
-
-    @property
-    def batch_number(self) -> int:
-        """The number of the batch for which the loss is being called, under the default rule."""
-        return 0
+    def checking(self) -> bool:
+        return self.rehearsals.phase is not None
 
     @property
     @abstractmethod
     def schedule(self) -> Schedule: ...
-
-    @property
-    @abstractmethod
-    def checking(self) -> bool: ...
-
-    @property
-    def is_rehearsing(self) -> bool:
-        """The value of `checking`, for integrations.
-
-        A user may read `checking` to hide a side effect from an audit. Reading this property does not count as that.
-        """
-        return any(checker.checking for checker in self._checkers)
-
-    @property
-    def is_comparing_real_run(self) -> bool:
-        """Whether an audit compares the real call of the loss, which must then return a rehearsal's outputs."""
-        return self.runner is not None and self.runner.is_comparing_real_run
-
-    @property
-    def is_auditing_whole_batch(self) -> bool:
-        """Whether an audit calls the loss, in either compared run, for a batch that neither is split nor skips."""
-        return self.runner is not None and self.runner.is_auditing_whole_batch
-
-    @property
-    def num_checks(self) -> int:
-        """How many gradient checks have run."""
-        return sum(checker.num_checks for checker in self._checkers)
-
-    @property
-    def check_seconds(self) -> float:
-        """The time spent on the checks and on a budget's memory measurements."""
-        return sum(checker.seconds for checker in self._checkers)
 
     @property
     @abstractmethod

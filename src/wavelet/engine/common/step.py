@@ -9,7 +9,6 @@ from typing import Any
 from torch import Tensor
 
 from wavelet.devices import HostValue
-from wavelet.waves.schedules import Schedule
 
 
 class LostBatchError(RuntimeError):
@@ -38,9 +37,9 @@ class Step(ABC):
     def outputs(self) -> Mapping[str, Any]:
         """The other entries of the mapping that the loss function returned, detached; empty for a plain loss.
 
-        They have the order and shape that the whole batch would give, with zeros where padding was trimmed. If a batch
-        was split without a passed check (``microbatches=N``, or ``update="predicted"``), an entry that has no value per
-        sample, such as an accuracy, has one value per microbatch.
+        They are the plain loop's. For a batch that is split on request they have the whole batch's order and shape,
+        with zeros where padding was trimmed. If it was split without a passed check, or by ``update="predicted"``, an
+        entry that has no value per sample, such as an accuracy, has one value per microbatch.
         """
 
     @property
@@ -59,7 +58,7 @@ class Step(ABC):
 
 
 class FinishedStep(Step):
-    """A step whose work was done, or launched on the GPU, before the call returned; its batch ran in ``schedule``.
+    """A step whose work was done, or launched on the GPU, before the call returned.
 
     The ``loss`` and the gradient's ``norm`` are scalars that may still be on their way from a GPU. Only reading them
     waits.
@@ -71,9 +70,9 @@ class FinishedStep(Step):
         loss: HostValue,
         outputs: Mapping[str, Any],
         norm: HostValue | None,
-        schedule: Schedule | None = None,
+        num_microbatches: int = 1,
     ) -> None:
-        self.schedule = schedule
+        self.num_microbatches = num_microbatches
         self.number, self._loss, self._outputs, self._norm = number, loss, outputs, norm
 
     @property

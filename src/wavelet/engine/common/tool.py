@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import Any
 
 from torch import Tensor, nn
-
-from wavelet.safety.state.user_code import WrappedLoss
 
 
 @dataclass(frozen=True)
@@ -34,14 +32,11 @@ class Tool:
 
     Attributes:
         words: The advice in the engine's error messages, in the framework's terms.
-        shares_attributes: Whether forwards use the attributes of the user's modules, and not a replica's copies. This
-            applies to attributes other than parameters, buffers and submodules.
         wants_fast_path: Whether the fast path is on by default even if the integration's options keep batches whole.
             Such options otherwise turn the fast path off by default, as ``microbatches=1`` does.
     """
 
     words = Words()
-    shares_attributes = False
     wants_fast_path = False
 
     def unused_modules(self, replica: nn.Module) -> Collection[nn.Module]:
@@ -64,10 +59,14 @@ class Tool:
 
 
 @dataclass(frozen=True)
-class ToolLoss(WrappedLoss):
+class ToolLoss:
     """The loss function of an integration, with its ``tool``."""
 
+    call: Callable[[nn.Module, Any], Any]
     tool: Tool
+
+    def __call__(self, model: nn.Module, batch: Any) -> Any:
+        return self.call(model, batch)
 
 
 def tool_of(loss: Any) -> Tool:
@@ -77,4 +76,4 @@ def tool_of(loss: Any) -> Tool:
 
 def without_tool(loss: Any) -> Any:
     """Return the loss function without its integration's hooks, so that a trial on copies of the model logs nothing."""
-    return WrappedLoss(loss.call, loss.locate) if type(loss) is ToolLoss else loss
+    return loss.call if type(loss) is ToolLoss else loss

@@ -1,5 +1,5 @@
-"""Computes one batch for any driver: it chooses features, audits them, attempts the batch, and repeats it if need be.
+"""Adds the gradient of one batch to ``.grad``, for any driver.
 
-The decisions about one batch belong here. The mechanisms are in `optimizations`, and the means to compare and undo are
-in `safety`. Read `runner.py` first.
+By default it calls the loss once, on the whole batch, while the tape optimizes the models. Microbatches and budgets are
+requests. Read `runner.py` first.
 """

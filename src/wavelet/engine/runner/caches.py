@@ -1,7 +1,7 @@
 """Copies and drops the key-value caches of a recomputed module, so that its forward does not write to them twice.
 
 Each run gets a copy of the cache as it was. What the first run has written is dropped, since it would take more memory
-than the module's input. Anything that reads it after all raises, and the batch is repeated with its caches.
+than the module's input. Anything that reads it after all raises, and the budget then plans with the caches.
 """
 
 from __future__ import annotations
@@ -10,25 +10,32 @@ import copy
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from wavelet._utils._torch.tensors import wrapper_of
-from wavelet.decisions.refusal import Code, Feature, Refused
 from wavelet.devices import map_tensors
 from wavelet.model.outputs import is_cache
-from wavelet.optimizations.skipping.deferred import Lazy
 
 
-class Dropped(Lazy):
+class CacheIsRead(RuntimeError):
+    """Something has read an entry of a key-value cache that was dropped."""
+
+
+class Dropped(Tensor):
     """A placeholder for a dropped cache entry. It keeps the entry's shape, from which a cache tells its length."""
 
-    def value(self) -> Tensor:
-        raise Refused(
-            Code.READS_CACHE,
+    @classmethod
+    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
+        if func is torch.ops.aten.detach.default:  # as the engine does with the loss's outputs
+            return wrapper_of(Dropped, tuple(args[0].shape), args[0].dtype, args[0].device)
+        raise CacheIsRead(
             "a key-value cache is read, which a budget drops where it recomputes. To keep it, use it inside the loss "
-            "function",
-            Feature.DROPPED_CACHES,
+            "function."
         )
+
+    def __repr__(self) -> str:  # type: ignore[override]
+        return f"<a dropped cache entry of shape {tuple(self.shape)}>"
 
 
 def caches_in(value: Any) -> list[Any]:

@@ -8,7 +8,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from wavelet._utils.blame import delegate
 from wavelet._utils.stack import call_with_room
 from wavelet.batch.arithmetic import Arithmetic
 from wavelet.devices import move
@@ -16,18 +15,12 @@ from wavelet.devices.device import autocasting
 from wavelet.engine.common.options import Options
 from wavelet.engine.runner.model import Model
 from wavelet.model.loss import split_result
-from wavelet.safety.checks.probe import Precision
 
 
 def run_loss(model: Model, options: Options, batch: Any) -> tuple[Tensor, float | None, Mapping[str, Any]]:
     """Call the loss function on the model's device, compiled and under autocast if the options say so."""
     with model.compiled(), autocasting(model.device, options.autocast):
-        return split_result(call_with_room(delegate, options.loss, model.module, move(batch, model.device)))
-
-
-def precision_of_checks(options: Options) -> Precision:
-    """Return how checks and audits may compute in 16 bits."""
-    return Precision(options.autocast, may_widen=options.memory_limit is None)
+        return split_result(call_with_room(options.loss, model.module, move(batch, model.device)))
 
 
 def is_autocast(model: Model, options: Options) -> bool:
@@ -35,7 +28,7 @@ def is_autocast(model: Model, options: Options) -> bool:
     return options.autocast is not None or torch.is_autocast_enabled(model.device.type)
 
 
-def half_dtype(model: Model, options: Options) -> torch.dtype:
+def _half_dtype(model: Model, options: Options) -> torch.dtype:
     """Return the dtype of the loss's 16-bit products. An autocast inside the loss is taken for float16, the fastest."""
     if is_autocast(model, options):
         return options.autocast or torch.get_autocast_dtype(model.device.type)
@@ -44,9 +37,10 @@ def half_dtype(model: Model, options: Options) -> torch.dtype:
 
 
 def arithmetic_of(model: Model, options: Options) -> Arithmetic | None:
-    """Return how a CPU will compute the products of the loss, or None for a GPU, which has its own cost model."""
+    """Return how a CPU will compute the products of the loss, or None for a GPU."""
     if model.device.type != "cpu":
         return None
     is_cast = is_autocast(model, options)
-    dtype = half_dtype(model, options) if is_cast or model.has_16_bit_weights else torch.float32
-    return Arithmetic(dtype, casts_weights=is_cast, has_fast_products=options.tuning.is_on("fast_products"))
+    dtype = _half_dtype(model, options) if is_cast or model.has_16_bit_weights else torch.float32
+    switches = options.tuning.switches
+    return Arithmetic(dtype, casts_weights=is_cast, has_fast_products=switches is not None and switches.fast_products)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from torch import Tensor, nn
@@ -21,16 +20,15 @@ from wavelet.engine.common.runtime import OneCall
 from wavelet.engine.common.step import FinishedStep, Step
 from wavelet.engine.common.validation import check_inside_model
 from wavelet.engine.optimizers import optimizer_step
-from wavelet.engine.runner.attempts.shares import Shares
 from wavelet.engine.runner.context import BatchContext
 from wavelet.engine.runner.model import Model
-from wavelet.engine.runner.ranks.correction import DdpPeers
-from wavelet.engine.runner.ranks.peers import Peers
+from wavelet.engine.runner.peers import Peers
 from wavelet.engine.runner.runner import Runner
+from wavelet.engine.runner.shares import Shares
 from wavelet.engine.synchronous.update.updater import Updater
 from wavelet.exchange import ExchangeError
-from wavelet.optimizations.skipping.masks import takes_mask
-from wavelet.waves.schedules import Schedule
+from wavelet.microbatches.rehearsal import RehearsalClock
+from wavelet.tape.scopes import ModelScope, leave_alone
 from wavelet.waves.turns import NoProgressError
 
 if TYPE_CHECKING:
@@ -50,7 +48,9 @@ class EngineCore:
         uses_backward: Whether the user's loop has called ``backward``.
     """
 
-    def __init__(self, model: nn.Module, optimizer: Optimizer, options: Options, waves: int) -> None:
+    def __init__(
+        self, model: nn.Module, optimizer: Optimizer, options: Options, waves: int, clock: RehearsalClock
+    ) -> None:
         self.optimizer = optimizer
         self.options = options
         self.waves = waves
@@ -71,16 +71,10 @@ class EngineCore:
         if options.exchange is not None:
             check_inside_model(optimizer, model)
         self.exchange = meet_ranks(options, model, optimizer, self.model.device, waves)
-        # Only skipping and trimming fail after the backward. All ranks must reach the same answer here, since allowing
-        # for corrections costs a collective.
-        has_sequences = self.model.has_tokens or any(map(takes_mask, self.model.modules))
-        self._may_need_corrections = has_sequences and self.model.device.type in ("cpu", "cuda")
         if options.exchange is not None:
             from wavelet.engine.synchronous.ranks import rank_sync  # a single rank loads neither this nor sharded
 
-            self.ranks = rank_sync.RankSync(
-                self.exchange, self.model, optimizer, options, waves, corrects=self._may_need_corrections
-            )
+            self.ranks = rank_sync.RankSync(self.exchange, self.model, optimizer, options, waves)
         self._forgotten = weakref.finalize(self, self.exchange.forget)
         self._overlap_obstacle = lasting_obstacle(options, model, optimizer)
         self.overlapping: OverlappingUpdater | None = None  # the updater, if updates may overlap the next forward
@@ -89,7 +83,10 @@ class EngineCore:
 
             self.overlapping = updater.OverlappingUpdater(self.model, optimizer, options, self.exchange, self.ranks)
         self.updater = self.overlapping or Updater(self.model, optimizer, options, self.exchange, self.ranks)
-        self.runner = Runner(self.model, optimizer, self.device, self.exchange, options, waves)
+        self.runner = Runner(self.model, optimizer, self.device, self.exchange, options, waves, clock)
+        fast_path = self.runner.fast_path
+        # With ``leave_alone``, neither the launcher nor an evaluator changes how the plain loop trains the model.
+        self._scope = ModelScope(model, leave_alone if fast_path.switches is None else fast_path.claim_outside)
         self.sharding: Sharding | None = None
         if self.model.is_sharded:
             from wavelet.engine.synchronous.ranks import sharded
@@ -105,6 +102,7 @@ class EngineCore:
             self.overlapping.finish_if_possible()
         self._forgotten.detach()
         self.hooks.close()
+        self._scope.close()
         self.runner.close()
         self.updater.drop_spare_gradients()
         if error is None:
@@ -151,51 +149,35 @@ class EngineCore:
         """Surround the work on a batch, whose values the host then reads from a GPU only once."""
         return host_copies(tensors_in(batch)) if self.model.device.type == "cuda" else nullcontext()
 
-    def context(self, batch: Any, *, is_last: bool, accumulates: bool, sends: bool, overlap: int = 1) -> BatchContext:
-        """Return the context of the next batch. ``sends`` says whether the ranks reduce the gradient during it.
-
-        ``overlap`` is the number of batches in its update that may overlap.
-        """
+    def context(self, batch: Any, *, accumulates: bool, sends: bool) -> BatchContext:
+        """Return the context of the next batch. ``sends`` says whether the ranks reduce the gradient during it."""
         if self.ranks is None:
             overlapped_bytes = self._simulated_overlap
         else:
             overlapped_bytes = self.ranks.overlapped_bytes() if sends else 0
-        has_ranks = self.ranks is not None or self.sharding is not None
-        is_alone = self.ranks is None and not self.model.wrappers
         return BatchContext(
             batch,
             self.model,
             self.options.tuning,
             number=self.num_batches,
-            is_last=is_last,
             accumulates=accumulates,
             fuses_update=self.options.tuning.fused and not self.uses_backward,
-            can_repeat=is_alone or self._can_correct(),
             overlapped_bytes=overlapped_bytes,
-            weighs_ranks=has_ranks and self.has_stepped and not (self.model.wrappers or accumulates),
-            num_overlapping=overlap,
         )
 
-    def _can_correct(self) -> bool:
-        """Whether a gradient that other ranks have received can still be corrected.
-
-        DDP may enter `Join` at any time, and a rank that has joined would not match the correction's collective.
-        """
-        return self._may_need_corrections and (self.ranks is not None or self.model.has_plain_ddp())
-
     def peers(self, context: BatchContext, on_begin: Callable[[], None] | None, *, sends: bool) -> Peers:
-        """Return the other ranks, as the attempts at a batch see them.
+        """Return the other ranks, as a batch sees them.
 
-        ``on_begin``, unless it is None, is called once before the first attempt, when the batch is certain to run.
+        ``on_begin``, unless it is None, is called once before the first forward, when the batch is certain to run.
         ``sends`` says whether the exchange sends the gradient, starting in this batch's last backward.
         """
         if self.sharding is not None:
-            return self.sharding.peers(self.runner, context, on_begin)
+            return self.sharding.peers(context, self.options, on_begin)
         if self.ranks is not None:
             return self.ranks.peers(context.batch, on_begin, sends=sends)
-        return DdpPeers(self.model, on_begin) if self._can_correct() else Peers(on_begin)
+        return Peers(on_begin)
 
-    def finished(self, shares: Shares, norm: Tensor | None, schedule: Schedule) -> Step:
+    def finished(self, shares: Shares, norm: Tensor | None) -> Step:
         """Count a batch, and return what the caller gets for it.
 
         ``shares`` holds the batch's loss and outputs, and ``norm`` is the gradient norm of the update that followed, if
@@ -204,15 +186,14 @@ class EngineCore:
         self.count_batches(self.num_batches + 1)
         overlap = self._overlap_obstacle if self.overlapping is None else self.overlapping.status
         if overlap is not None:
-            schedule = replace(schedule, optimizations=(*schedule.optimizations, overlap))
-            self.runner.report(schedule)
+            self.runner.add_to_report(overlap)
         to_host = self.device.to_host
         return FinishedStep(
             self.num_batches - 1,
             to_host(shares.loss(), 0),
             shares.outputs,
             None if norm is None else to_host(norm, 0),
-            schedule,
+            len(shares.results),
         )
 
     def count_batches(self, total: int) -> None:

@@ -15,12 +15,10 @@ from wavelet.engine.common.options import Options
 from wavelet.engine.common.runtime import Runtime
 from wavelet.engine.common.state import check_state, common_state, load_common, on_device
 from wavelet.engine.common.step import Step
-from wavelet.engine.runner.choosing.chooser import Chooser
 from wavelet.engine.runner.runner import Runner
 from wavelet.engine.synchronous import saving
 from wavelet.engine.synchronous.core import EngineCore
 from wavelet.engine.synchronous.overlap.many import ManyBatches
-from wavelet.engine.synchronous.overlap.overlapper import Overlapper
 from wavelet.engine.synchronous.update.backwards import BackwardCalls
 from wavelet.engine.synchronous.update.steps import StepCalls
 from wavelet.waves.progress_events import Event
@@ -42,43 +40,24 @@ class SynchronousRuntime(Runtime):
         check_fabric(model, on_replicas=False)
         super().__init__(model, optimizer, scheduler, options)
         self.waves = waves
-        self._core = EngineCore(model, optimizer, options, waves)
+        self._core = EngineCore(model, optimizer, options, waves, self.rehearsals)
         self._model = self._core.model
         self._device = self._core.device
         self._runner = self._core.runner
         self.exchange = self._core.exchange
-        self._overlapper = Overlapper(self._runner, waves)
-        many = ManyBatches(self._core, self._overlapper)
+        many = ManyBatches(self._core)
         self._steps = StepCalls(self._core, many, self._scheduling)
         self._backwards = BackwardCalls(self._core, many, self._steps.begin_update)
         self._inherited: dict[str, Any] = {}  # what a migrated state says about the program that saved it
-        self._checkers = self._runner.checkers
 
     @property
     def schedule(self) -> Schedule:
         return self._runner.schedule
 
     @property
-    def chooser(self) -> Chooser:
-        """What chooses each batch's microbatches and schedule."""
-        return self._runner.chooser
-
-    @property
-    def checking(self) -> bool:
-        self._runner.auditor.note_watched()
-        return self.is_rehearsing
-
-    @property
     def runner(self) -> Runner:
+        """What computes the gradient of each batch."""
         return self._runner
-
-    @property
-    def num_accumulated(self) -> int:
-        return self._steps.accumulated.count
-
-    @property
-    def batch_number(self) -> int:
-        return self._runner.batch_number if self._core.calls.is_entered else self._core.num_batches
 
     @property
     def plan(self) -> Plan | None:
@@ -91,7 +70,7 @@ class SynchronousRuntime(Runtime):
     def backward(self, batch: Any, scale: float | Tensor, *, sync: bool) -> Step:
         """Add the batch's gradient times ``scale`` to ``.grad``. With ``sync``, then average it over the ranks."""
         self._warn_of_unused_streams()
-        return self._backwards.backward(batch, scale, 1, sync=sync)
+        return self._backwards.backward(batch, scale, sync=sync)
 
     def step_many(self, batches: Sequence[Any]) -> list[Step]:
         return self._steps.step_many(batches)
@@ -99,19 +78,6 @@ class SynchronousRuntime(Runtime):
     def backward_many(self, batches: Sequence[Any], scales: Sequence[float | Tensor], *, sync: bool) -> list[Step]:
         """Like `backward`, with one factor per batch in ``scales``. ``sync`` applies only after the last batch."""
         return self._backwards.backward_many(batches, scales, sync=sync)
-
-    def gains_from_many(self, batch: Any) -> bool:
-        if self.options.tuning.microbatches != "auto":  # with microbatches=1, a loop must keep calling the loss once
-            return False
-        with self._core.call():
-            return not self._overlapper.objection(
-                self._core.context(batch, is_last=False, accumulates=True, sends=False)
-            )
-
-    def check_without_training(self, batch: Any) -> None:
-        """For benchmarks: run the checks and the audits that a batch would cause, and count it as if it had run."""
-        self._runner.check_without_training(self._core.context(batch, is_last=True, accumulates=False, sends=False))
-        self._core.count_batches(self._core.num_batches + 1)
 
     def simulate_overlap(self, overlapped_bytes: int) -> None:
         """For the simulator: schedule batches as if ranks sent so many bytes during each last backward."""
@@ -153,15 +119,11 @@ class SynchronousRuntime(Runtime):
         with self._core.calls if self._core.is_closed else self._core.call():
             self.check()
             self._model.refresh()
-            decisions = self._runner.state_dict()
-            decisions["in_place"]["overlap"] = self._overlapper.verdicts.state_dict()
-            if self._core.sharding is not None:
-                decisions["in_place"] |= self._core.sharding.state_dict()
             return {
                 **common_state(self, self._device),
                 **saving.save(self._model, self.optimizer, self._core.updater.scale),
                 **self._steps.accumulated.state_dict(self._model.parameters),
-                **decisions,
+                **self._runner.state_dict(),
                 **self._inherited,
                 "num_steps": self._core.num_batches,
                 "num_batches": self._core.num_batches,
@@ -175,17 +137,12 @@ class SynchronousRuntime(Runtime):
             state = on_device(state, self._device)
             saving.load(state, self._model, self.optimizer, self._core.updater.scale)
             self._runner.load_state_dict(state)
-            self._overlapper.verdicts.load_state_dict((state.get("in_place") or {}).get("overlap", {}))
-            if self._core.sharding is not None:
-                self._core.sharding.load_state_dict(state.get("in_place") or {})
             self._steps.load_state_dict(state)
             self._core.count_batches(state["num_steps"])
             self._scheduling.note_loaded()
             self._inherited = {key: state[key] for key in state.keys() & {"accumulate_argument"}}
             load_common(self, self._device, state)
             if self._core.ranks is not None:
-                if self._runner.released is not None:
-                    self._core.ranks.send_embeddings_whole()
                 self._core.ranks.remember_weights(closely=True)
 
     def record(self) -> list[Event]:

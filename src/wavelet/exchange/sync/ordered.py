@@ -24,7 +24,6 @@ from wavelet.exchange.algorithms.all_reduce import AllReduce
 from wavelet.exchange.buckets import NUM_BUCKETS, Bucket, BucketLayout, Parcel
 from wavelet.exchange.compression.gradients import Coarse, Compression, Lower
 from wavelet.exchange.compression.power_sgd import PowerSGD
-from wavelet.exchange.corrections import summed_corrections
 from wavelet.exchange.counts import agreed, offer
 from wavelet.exchange.errors import ExchangeError
 from wavelet.exchange.exchange import Count, Gradients, Setting, Share
@@ -118,7 +117,7 @@ class OrderedAllReduce(AmongRanks):
         first = _no_residual if is_coarse else functools.partial(self._compression.first, wave)
         parcel = Parcel(layout, weights, factor, first)
         embeddings = self._embeddings(pattern)
-        size += NUM_COLLECTIVES * len(embeddings) + self._runtime.offers_corrections
+        size += NUM_COLLECTIVES * len(embeddings)
         flight = self._channel.open(Reduction, number, self._first_bucket - 1 + size, self._check)
         flight.parcel, flight.embeddings = parcel, embeddings
         flight.must_be_known = self._pattern not in (None, pattern)
@@ -174,9 +173,6 @@ class OrderedAllReduce(AmongRanks):
         if wave in self._runtime.predicting:  # the round's sum is still needed
             tables = {index: None if gradient is None else gradient.clone() for index, gradient in tables.items()}
             self._runtime.release_sum(wave)
-        correction = self._runtime.pending_correction()
-        if self._runtime.offers_corrections:  # the last collective
-            self._channel.put(flight, wave, flight.size - 1, torch.tensor([float(bool(correction))], device="cpu"))
         self._channel.wait(flight, lambda: flight.known)
         weight = flight.total if flight.weight is None else flight.weight
         by_rows: _Tables = {}
@@ -192,8 +188,6 @@ class OrderedAllReduce(AmongRanks):
         if self._order is None and wave not in self._runtime.predicting:
             self._learn_order(flight.made, len(total))
         gradients = [by_rows.get(index, gradient) for index, gradient in enumerate(flight.parcel.gradients())]
-        if self._runtime.offers_corrections:
-            self._correct(flight, wave, gradients, correction or [None] * len(gradients))
         flight.empty()
         return gradients, 1.0 if wave in self._runtime.predicting else weight * self._factor
 
@@ -337,17 +331,6 @@ class OrderedAllReduce(AmongRanks):
             assert flat is not None
             flight.parcel.flats[number] = self._compression.unpack(flat, flight.sent[number + self._first_bucket])
 
-    def _correct(self, flight: Reduction, wave: int, gradients: Gradients, own: Gradients) -> None:
-        """Add the ranks' corrections to the exchanged ``gradients``, if any rank has one."""
-        self._channel.wait(flight, lambda: flight.done)
-        if flight.sent[flight.size - 1]:
-            own = [None if correction is None else correction * flight.parcel.factor for correction in own]
-            for index, correction in enumerate(
-                summed_corrections(self._runtime.weights[wave], own, self._channel.ranks.group)
-            ):
-                if correction is not None:
-                    gradients[index] = correction if (known := gradients[index]) is None else known.add_(correction)
-
     def _summing(self, flight: Reduction, wave: int, first: int) -> Callable[[Tensor], Tensor]:
         """Return a blocking all-reduce, whose calls are the collectives of ``flight`` from number ``first`` on."""
         numbers = itertools.count(first)
@@ -362,7 +345,7 @@ class OrderedAllReduce(AmongRanks):
 
     def _exchange_rows(self, flight: Reduction, wave: int, tables: _Tables, factor: float) -> _Tables:
         """Return the sums of the embeddings' gradients, times ``factor``. Their collectives follow the buckets'."""
-        first = flight.size - self._runtime.offers_corrections - NUM_COLLECTIVES * len(tables)
+        first = flight.size - NUM_COLLECTIVES * len(tables)
         summed, weights = self._summing(flight, wave, first), self._runtime.weights[wave]
         return {index: sum_rows(weights[index], own, factor, self.num_ranks, summed) for index, own in tables.items()}
 

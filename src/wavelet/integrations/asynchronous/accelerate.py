@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import math
 from collections import deque
 from collections.abc import Mapping
@@ -17,15 +18,12 @@ from torch import Tensor, nn
 from wavelet._utils._torch.optimizers import as_step_of, mark_stepped
 from wavelet._utils.attributes import replaced_attributes
 from wavelet.engine import Wavelet
-from wavelet.engine.common.options import LossFunction, number_of_microbatches
+from wavelet.engine.common.options import LossFunction, asks_for_plain_forwards
 from wavelet.engine.common.step import Step
 from wavelet.engine.common.tool import Tool, ToolLoss, Words
 from wavelet.integrations.gradient import RecordedBatch
 from wavelet.integrations.recording import Recording
 from wavelet.integrations.tools import refuse_asynchronous
-from wavelet.model.module_tree import ModuleTree
-from wavelet.safety.state.reach import Reach
-from wavelet.safety.state.user_code import UserCode
 
 
 class AsynchronousLoop(Tool):
@@ -57,22 +55,16 @@ class AsynchronousLoop(Tool):
         refuse_asynchronous(options, optimizer.optimizer, {precision: precision not in ("no", "bf16")})
         accumulate = accelerator.gradient_accumulation_steps
         given = {"waves": 1 if accumulate % 2 else 2, "accumulate": accumulate, "divide": False, **options}
-        asked = number_of_microbatches(
-            options.get("microbatches"),
-            divide=options.get("divide", True),
-            is_plain=options.get("waves") == 1,
-            bounded=False,
-        )
         self._unwrapped = accelerator.unwrap_model(model)
         self._reaches_model = loss is not None and _reaches(loss, model, self._unwrapped)
-        self.wants_fast_path = loss is not None and asked != 1
+        self.wants_fast_path = loss is not None and not asks_for_plain_forwards(options)
         self._users_loss = loss
         self._result: Any = None
         self._is_in_backward = False
         self._accelerator, self._model, self._optimizer = accelerator, model, optimizer
         self._clip = given.get("clip_grad_norm")
         self._norm = math.nan  # the latest gradient norm that an update has reported
-        own_loss = ToolLoss(self._loss, partial(UserCode.of, loss), self)
+        own_loss = ToolLoss(self._loss, self)
         self.engine = Wavelet(self._unwrapped, optimizer.optimizer, own_loss, **given)
         self._step: Any = None  # the greenlet of a batch between its forward and its backward
         self._is_left_out = False  # whether gradients were cleared since that forward
@@ -96,7 +88,7 @@ class AsynchronousLoop(Tool):
     @property
     def takes_batch(self) -> bool:
         """Whether `backward` may gain anything, and no forward of the loop awaits its own backward."""
-        has_fast_path = self.engine.runtime.options.tuning.has_fast_path and not self._reaches_model
+        has_fast_path = self.engine.runtime.options.tuning.switches is not None and not self._reaches_model
         return has_fast_path and self._model.training and self._step is None
 
     def backward(self, batch: Any) -> Any:
@@ -224,9 +216,11 @@ class AsynchronousLoop(Tool):
 
 def _reaches(loss: LossFunction, *models: nn.Module) -> bool:
     """Whether the loss can use a part of the loop's model, which has no weights while a wave's batch is running."""
-    reach = Reach(loss, ModuleTree(nn.Module()))
+    if not inspect.isfunction(loss):  # an object may hold anything
+        return True
+    variables = inspect.getclosurevars(loss)
     parts = {id(part) for model in models for part in (*model.modules(), *model.parameters(), *model.buffers())}
-    return any(id(value) in parts for _, value in reach.values)
+    return any(id(value) in parts for value in (*variables.nonlocals.values(), *variables.globals.values()))
 
 
 def _wrapped_like(model: nn.Module, replica: nn.Module) -> nn.Module:

@@ -17,11 +17,12 @@ from wavelet._utils._torch.optimizers import mark_stepped
 from wavelet._utils._torch.tensors import version_of
 from wavelet.engine import Wavelet
 from wavelet.engine.asynchronous.hidden_state import refuse_hidden_state
+from wavelet.engine.asynchronous.runtime import ReplicaRuntime
 from wavelet.engine.common.tool import Tool, ToolLoss, Words
 from wavelet.engine.optimizers import rule_named
 from wavelet.integrations.asynchronous.views import metrics_of, view_of
 from wavelet.integrations.gradient import RecordedBatch
-from wavelet.integrations.lightning_steps import may_read_gradients, recording_logs, user_code
+from wavelet.integrations.lightning_steps import recording_logs
 from wavelet.integrations.recording import Recording
 from wavelet.integrations.tools import is_check_copy, refuse_asynchronous
 from wavelet.model.loss import detached
@@ -45,7 +46,6 @@ class AsynchronousLightningSteps(Tool):
         whole="accumulate_grad_batches={} and WaveletStrategy(divide=False)",
         model="training_step must reach its layers as attributes of self, not by a function that holds them",
     )
-    shares_attributes = True
 
     def __init__(self, module: Any, options: dict[str, Any], is_overridden: Callable[[str, Any], bool]) -> None:
         trainer = module.trainer
@@ -56,8 +56,6 @@ class AsynchronousLightningSteps(Tool):
         }
         refuse_asynchronous(options, trainer.optimizers[0], unsupported)
         readers = [hook for hook in ("on_after_backward", "on_before_optimizer_step") if is_overridden(hook, module)]
-        if may_read_gradients(module):
-            readers.append("training_step")
         for reader in readers:
             warnings.warn(
                 f"{reader} finds no gradients in waves: for their norm use trainer.strategy.last_step.grad_norm.",
@@ -70,7 +68,7 @@ class AsynchronousLightningSteps(Tool):
         self.engine = Wavelet(
             module,
             trainer.optimizers[0],
-            ToolLoss(self._loss, partial(user_code, module), self),
+            ToolLoss(self._loss, self),
             accumulate=trainer.accumulate_grad_batches,
             clip_grad_norm=trainer.gradient_clip_val or math.inf,
             **options,
@@ -151,7 +149,8 @@ class AsynchronousLightningSteps(Tool):
 
     def _compute(self, view: Any, batch: Any, recording: Recording, *, is_first: bool) -> Any:
         runtime = self.engine.runtime
-        is_watched = is_first and runtime.runner is None
+        assert isinstance(runtime, ReplicaRuntime)
+        is_watched = is_first and not runtime.is_in_runner
         looks = refuse_hidden_state(self._module, metrics_of(self._module)) if is_watched else nullcontext()
         with recording_logs(self._module, runtime, recording), looks:
             output = view.training_step(batch, *self._numbers)

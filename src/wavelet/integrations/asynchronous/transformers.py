@@ -27,9 +27,8 @@ from wavelet.integrations import trl
 from wavelet.integrations.gradient import RecordedBatch
 from wavelet.integrations.recording import Recording
 from wavelet.integrations.tools import is_check_copy, refuse_asynchronous, rule_of
-from wavelet.integrations.trainer_steps import is_defined_in, is_original, recording_logs, user_code
+from wavelet.integrations.trainer_steps import is_defined_in, recording_logs
 from wavelet.model.loss import num_targets
-from wavelet.safety.state.user_code import UserCode
 
 _OWN_BACKWARD = (
     "an asynchronous rule does not support a training_step that runs a backward of its own: move its code into "
@@ -66,7 +65,7 @@ class AsynchronousTrainerSteps(Tool):
         self.engine = Wavelet(
             trainer.model,
             optimizer,
-            ToolLoss(self._loss, self._user_code, self),
+            ToolLoss(self._loss, self),
             accumulate=args.gradient_accumulation_steps,
             clip_grad_norm=max(0, args.max_grad_norm or 0) or math.inf,  # the norm is logged without clipping too
             compile=bool(args.torch_compile),
@@ -112,11 +111,6 @@ class AsynchronousTrainerSteps(Tool):
         del self._part
         trl.merge_metrics(self._trainer, recordings, self._metrics)
         return {}
-
-    def _user_code(self) -> UserCode:
-        """Locate the user's code, including any ``training_step`` of a base class, which runs inside the loss too."""
-        step, compute_loss = self._trainer._base_training_step(), self._trainer.compute_loss
-        return user_code(self._trainer, compute_loss if is_original(step, "transformers") else (compute_loss, step))
 
     def _outermost_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         loss = step(*args, **kwargs)

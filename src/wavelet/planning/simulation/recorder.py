@@ -83,9 +83,9 @@ class Recorder:
         """Train one batch. Its gradient checks are not counted."""
         self._microbatches, samples = [], num_samples(batch)
         self._rows.append(defaultdict(set))
-        start = _now(self._device) - self.engine.runtime.check_seconds
+        start = _now(self._device) - self.engine.runtime.rehearsals.seconds
         self.engine.step(move(batch, None, copy=True))
-        seconds = _now(self._device) - self.engine.runtime.check_seconds - start
+        seconds = _now(self._device) - self.engine.runtime.rehearsals.seconds - start
         schedule = self.engine.schedule
         self._steps.append(_TimedStep(seconds, schedule, self._microbatches[-schedule.microbatches :], samples))
 

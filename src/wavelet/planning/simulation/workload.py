@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 from wavelet.planning.simulation.layers import Layers
 from wavelet.waves.memory.profile import Contention
 from wavelet.waves.schedules import Action, Optimization, Schedule
-from wavelet.waves.schedules.schedule import Audit
 
 
 class UsedRows(NamedTuple):
@@ -64,8 +63,6 @@ class Workload:
         layers = {name: _frozen(value) for name, value in fields["layers"].items()}
         layers["contention"] = Contention(*layers["contention"])
         schedule: Any = {name: _frozen(value) for name, value in fields["schedule"].items()}
-        if schedule.get("audit"):
-            schedule["audit"] = Audit(*schedule["audit"])
         schedule["optimizations"] = tuple(Optimization(*entry) for entry in schedule.get("optimizations", ()))
         return cls(
             Layers(**layers),

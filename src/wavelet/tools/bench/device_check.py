@@ -23,8 +23,8 @@ from wavelet.devices.device import autocasting
 from wavelet.engine import Wavelet
 from wavelet.engine.autotune import copies
 from wavelet.jobs import Job
+from wavelet.microbatches.independence import TOLERANCE_IN_16_BITS, TOLERANCE_ON_GPU
 from wavelet.model.loss import split_result
-from wavelet.safety.checks.probe import TOLERANCE_IN_16_BITS, TOLERANCE_ON_GPU
 from wavelet.testing import as_large_model
 from wavelet.tools.bench.turns import Spread, speedups, take_turns
 from wavelet.tools.report.meters import added_bytes, most_reserved, seconds_of

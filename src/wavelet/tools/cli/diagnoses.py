@@ -86,21 +86,18 @@ def conclude(diagnoses: Sequence[Diagnosis]) -> dict[str, list[str]]:
 
 def _interfaces() -> Iterator[Diagnosis]:
     features = {
-        "microbatches": (self_tests.MICROBATCHES, "A batch can be split."),
-        "skipping and faster kernels": (self_tests.FAST_PATH, "Padding and unread tokens need not be computed."),
         "second wave": (self_tests.SECOND_WAVE, "A backward can run beside the next forward."),
         "early all-reduce": (self_tests.SENDING_EARLY, "An all-reduce can overlap the backward."),
         "exact waves": (self_tests.EXACT_WAVES, "An all-reduce can overlap the next forward."),
         "asynchronous waves": (self_tests.ASYNCHRONOUS_WAVES, "The asynchronous update rules can run."),
     }
     for name, (interfaces, meaning) in features.items():
-        feature = "skipping" if interfaces is self_tests.FAST_PATH else name
         if reason := self_tests.obstacle(interfaces):
             remedy = "Update Wavelet, or install a version of torch that its manual lists as tested."
             sentence = f"This stays off, because {reason}: {self_tests.failure_of(interfaces)}."
-            yield Diagnosis(name, "missing", sentence, feature, remedy)
+            yield Diagnosis(name, "missing", sentence, name, remedy)
         else:
-            yield Diagnosis(name, "good", meaning, feature)
+            yield Diagnosis(name, "good", meaning, name)
 
 
 def _cores() -> Diagnosis:

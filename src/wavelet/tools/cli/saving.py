@@ -210,7 +210,6 @@ class Saver:
         return ends
 
     def _save(self) -> None:
-        self._loop.submit()
         engine = self._loop.engine
         run = {**self._run, "waves": engine.waves, "update": engine.update, _GROUPS: self._num_groups}
         if self._rules is not None:

@@ -21,8 +21,6 @@ from wavelet.jobs.loops import Loop, WavesLoop, drive, warmup_batches
 from wavelet.jobs.metrics import Metrics, Validator
 from wavelet.jobs.position import LoaderPosition
 from wavelet.jobs.pretrained import PretrainedJob
-from wavelet.optimizations.kernels.registry import KERNELS
-from wavelet.optimizations.ledger import DROPOUT
 from wavelet.tools.cli.ranks import all_began_alike, is_first, noted, num_ranks
 from wavelet.tools.cli.saving import Saver
 from wavelet.tools.cli.signals import StopSignal, Terminated
@@ -166,7 +164,7 @@ def run(
         record: Whether to record the timeline of some batches, for a report or a trace.
         validates_epochs: Whether to validate before the first batch of each epoch.
         stop: The signal handler that says when Ctrl-C, SIGTERM or SIGHUP ends the run early.
-        phases: The log of the time spent on work other than training, such as checks, audits and validation. The steady
+        phases: The log of the time spent on work other than training, such as checks and validation. The steady
             speed excludes that time.
         saver: The writer of checkpoints, which then also supplies the batches, or None without ``--save``.
         best: The holder of the weights with the best validation so far, or None without ``--keep-best``.
@@ -197,15 +195,9 @@ def run(
 
     with Bar(job.name, total) as bar, phases.shown_on(bar), loop:
         bar.update(before)
-        # `behind` is the number of later batches that are submitted before a batch's loss is read.
-        warmup, behind = warmup_batches(waves), 0
-        if isinstance(loop, WavesLoop) and loop.engine.update == "synchronous":
-            # The loop queues the batches of one update so that they can overlap. Reading a loss or ending the warm-up
-            # would run the queue early. So losses are read an update late, and the warm-up ends with an update.
-            behind = loop.engine.accumulate - 1
-            warmup += -(loop.engine.runtime.num_accumulated + warmup) % loop.engine.accumulate
+        warmup = warmup_batches(waves)
         count = warmup if left is None else min(warmup, left)
-        done = drive(loop, source, count, behind=behind, on_loss=on_loss)
+        done = drive(loop, source, count, on_loss=on_loss)
         if is_first() and all_began_alike():
             print(_ALIKE, file=sys.stderr)
         spans: list[TimelineSpan] = []
@@ -214,7 +206,7 @@ def run(
             done += recorded
         rest = None if left is None else left - done
         after_warmup = phases.stopwatch()
-        timed = drive(loop, source, rest, behind=max(behind, 2 * waves), on_loss=on_loss)
+        timed = drive(loop, source, rest, behind=2 * waves, on_loss=on_loss)
         speed = _speed(job, timed, after_warmup) if timed else _speed(job, done, whole_run)
         times = {
             "startup_seconds": startup_seconds,
@@ -273,7 +265,7 @@ def num_steps(job: Job, steps: int | None, epochs: int | None) -> int | None:
 def _speed(job: Job, num_timed: int, stopwatch: Stopwatch) -> dict[str, Any]:
     """Return the JSON fields for the speed, without the time spent on validation.
 
-    The steady speed also leaves out the checks and audits, which become rare in a long run.
+    The steady speed also leaves out the checks and measurements of a request.
     """
     num_samples = num_timed * job.samples_per_batch * num_ranks()
     seconds = stopwatch.seconds() - stopwatch.by_phase().get(Phase.VALIDATING, 0.0)
@@ -306,7 +298,7 @@ def validate(job: Job, validator: Validator, trained: TrainingResult, stop: Stop
 
 
 def most_common(schedules: Counter[Schedule]) -> Schedule | None:
-    """Return a schedule of the kind that most batches ran. Their shares of saved work and their audits may differ."""
+    """Return a schedule of the kind that most batches ran. Their shares of saved work may differ."""
     kind_of = attrgetter("name", "microbatches", "waves", "trimmed")
     num_batches = Counter(map(kind_of, schedules.elements()))
     return max(
@@ -318,17 +310,22 @@ def _counting(source: Iterator[Any], loop: WavesLoop, schedules: Counter[Schedul
     """Yield the batches, and count each one's schedule when the next is requested."""
     for batch in source:
         yield batch
-        if loop.engine.schedule.name != "undecided":  # the first batches may wait for the last of their update
-            schedules[loop.engine.schedule] += 1
+        schedules[loop.engine.schedule] += 1
+
+
+_KERNELS_OF_OPTIONS = {
+    "fast_dropout": {"fast dropout"},
+    "fast_attention": {"fast attention"},
+    "fast_products": {"fast products", "widened products"},
+    "channels_last": {"channels-last"},
+    "fast_convolutions": {"fast convolutions", "fast normalization", "fast max pooling"},
+}
 
 
 def switches_of(schedule: Schedule) -> dict[str, bool]:
     """Return the engine's arguments that turn on the skipping and the kernels of a schedule, and no others."""
-    switches = {"skip": schedule.computed != 1, "fast_dropout": DROPOUT.value in schedule.rewritten}
-    for kernel in KERNELS:
-        if kernel.option is not None:
-            switches[kernel.option] = switches.get(kernel.option, False) or kernel.feature.value in schedule.rewritten
-    return switches
+    used = {option: not kernels.isdisjoint(schedule.rewritten) for option, kernels in _KERNELS_OF_OPTIONS.items()}
+    return {"skip": schedule.computed != 1, **used}
 
 
 def replay(job: Job, batch: Any, schedule: Schedule, update: str, accumulate: int) -> tuple[Plan, list[TimelineSpan]]:

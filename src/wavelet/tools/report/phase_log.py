@@ -1,6 +1,6 @@
 """Says which phase a command is in, and adds up the time of each.
 
-A *phase* is slow work other than the training steps themselves, such as loading the model or auditing a gradient.
+A *phase* is slow work other than the training steps themselves, such as loading the model or checking a loss.
 """
 
 from __future__ import annotations
@@ -18,9 +18,8 @@ _SENTENCES = {
     Phase.TOKENIZING: "Loading the tokenizer, and tokenizing the examples.",
     Phase.LOADING: "Loading the model.",
     Phase.BUILDING_KERNELS: "Compiling C++ code for this machine. Later runs reuse it.",
-    Phase.CHECKING: "Checking which work this loss lets Wavelet skip or split.",
+    Phase.CHECKING: "Checking whether this loss allows microbatches.",
     Phase.MEASURING: "Measuring the memory of a step.",
-    Phase.AUDITING: "Auditing the gradient against the plain loop's. Audits become rarer as the run goes on.",
     Phase.VALIDATING: "Validating the model.",
 }
 

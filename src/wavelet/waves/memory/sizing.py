@@ -15,8 +15,6 @@ from collections.abc import Callable, Iterator
 
 GROWTH = 4
 """The maximum growth factor between measured sizes. A larger one needs fewer measurements but extrapolates further."""
-_SAFETY = 1.2
-"""Memory may grow somewhat faster than the samples, as the scores of a contrastive loss do."""
 
 Bound = Callable[[list[int]], float]
 """Maps a list of sample indices to an upper bound on their memory as one microbatch."""
@@ -60,37 +58,6 @@ class Search:
     def extrapolated(self, size: int) -> float:
         """Estimate the peak of ``size`` samples."""
         return self.peak + self.per_sample * (size - self.size)
-
-
-def most_samples(total: int, fewest: int, room: float, peak_of: Callable[[int], float]) -> int:
-    """Return how many samples fit in ``room``, by measuring fewer than all; 0 if not even the ``fewest`` do."""
-    search = Search(fewest, total)
-    fitting = 0
-    for size in search.sizes():
-        if size == total:
-            break
-        peak = peak_of(size)
-        if peak > room:
-            return search.size
-        search.note(size, peak)
-        per_sample = peak / size if size == fewest else search.per_sample
-        fitting = size + int((room - peak) / max(1.0, _SAFETY * per_sample))
-        is_roomy = GROWTH * peak * total / size <= room
-        if is_roomy or fitting < GROWTH * size:
-            break
-        search.limit_next(_size_after(size, total))
-    return min(total, fitting)
-
-
-def _size_after(size: int, total: int) -> int:
-    """Return the next size on a way to ``total`` that ends with full steps, since the last measurement costs most.
-
-    For 80 samples, that is 1, 2, 5 and 20 in place of 1, 4, 16 and 64.
-    """
-    larger = total
-    while larger > GROWTH * size:
-        larger = math.ceil(larger / GROWTH)
-    return max(larger, 2 * size)  # sizes that are closer give no reliable slope
 
 
 def num_fitting(samples: list[int], limit: float, bound: Bound) -> int:

@@ -1,4 +1,4 @@
-"""The safeguards that let the forward of one whole batch overlap the backward of another.
+"""The safeguards that let a forward overlap a backward.
 
-They bound the forward's memory, and stop it before it disturbs that backward. Read `valley.py` first.
+They bound the forward's memory, and make it wait before it disturbs that backward. Read `valley.py` first.
 """

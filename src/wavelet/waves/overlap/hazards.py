@@ -1,113 +1,112 @@
-"""Keeps a forward from disturbing the backward of the batch before it.
+"""Keeps a forward from disturbing the backwards that run beside it.
 
-In the plain loop that backward has ended when the forward begins. If the two overlap, the forward must not:
+In the plain loop those backwards have ended when the forward begins. So the forward waits for their end before it:
 
-1. Write to memory that the backward reads, as ``self.codebook.data.lerp_(means, 0.01)`` does, or replace its data. That
+1. Writes to memory that they read, as ``self.codebook.data.lerp_(means, 0.01)`` does, or replaces its data. That
    includes activations, which the next forward reaches if it carries a state over.
-2. Read or write a ``.grad``, or run a backward of its own.
-3. Freeze or change a parameter.
-4. Register a gradient hook, which would run beside the next forward.
+2. Reads or writes a ``.grad``, or runs a backward of its own.
+3. Freezes a parameter, or gives it a gradient hook.
 
-Each of these is stopped before it happens. Some writes that no call shows are found afterwards: those to a NumPy array
-behind a tensor, those of BatchNorm to statistics that the backward reads, and those that advance a parameter's version.
+A write to a NumPy array behind a saved tensor is no call of torch's. It is found afterwards, and raises an error.
 """
 
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterable, Sequence, Set
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NoReturn
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.nn import functional as F
+from torch.overrides import TorchFunctionMode
 
+from wavelet._utils._torch.ambient import Bystander
+from wavelet._utils._torch.dropped_arguments import with_dropped_arguments
 from wavelet._utils._torch.interception import without_modes
-from wavelet._utils._torch.tensors import is_operator, mutable_arguments, version_of
-from wavelet.decisions.refusal import OWN_BACKWARD, Code, Feature, Refusal, Refused
-from wavelet.devices.host import Alarms
+from wavelet._utils._torch.tensors import is_operator, mutable_arguments
 from wavelet.model.graph import SavedByNode
 from wavelet.model.writes import has_own_storage, is_write, written_by
 
-_WRITES = Refusal(Code.WRITES_IN_PLACE, "the forward writes to a tensor that the previous batch's backward reads")
-_USES_GRADIENT = Refusal(Code.CHANGES_STATE, "the loss uses a tensor's .grad")
-_CHANGES_PARAMETER = Refusal(Code.CHANGES_STATE, "the forward freezes a parameter, changes it or gives it to NumPy")
-_RENORMALIZES = Refusal(Code.WRITES_IN_PLACE, "an embedding with max_norm writes to its weight")
-_HOOKS = Refusal(Code.HOOK, "the forward registers a gradient hook")
-
-_ON_ANY_TENSOR: dict[Any, Refusal] = {
-    **dict.fromkeys((Tensor.backward, torch.autograd.backward), OWN_BACKWARD),
-    **dict.fromkeys((Tensor.register_hook, Tensor.register_post_accumulate_grad_hook), _HOOKS),
-    **dict.fromkeys((Tensor.grad.__get__, Tensor.grad.__set__), _USES_GRADIENT),  # type: ignore[union-attr]
-}
-_ON_PARAMETERS = {
-    Tensor.data.__set__: _CHANGES_PARAMETER,  # type: ignore[attr-defined]
-    Tensor.requires_grad.__set__: _CHANGES_PARAMETER,  # type: ignore[attr-defined]
-    Tensor.requires_grad_: _CHANGES_PARAMETER,
-}
+_ALWAYS = frozenset(
+    {
+        Tensor.backward,
+        torch.autograd.backward,
+        Tensor.grad.__get__,  # type: ignore[union-attr]
+        Tensor.grad.__set__,  # type: ignore[union-attr]
+    }
+)
+_ON_PARAMETERS = frozenset(
+    {
+        Tensor.data.__set__,  # type: ignore[attr-defined]
+        Tensor.requires_grad.__set__,  # type: ignore[attr-defined]
+        Tensor.requires_grad_,
+        Tensor.register_hook,
+        Tensor.register_post_accumulate_grad_hook,
+    }
+)
 _MAY_RENORMALIZE = frozenset({F.embedding, F.embedding_bag})
 _NORMS = frozenset({F.batch_norm, F.instance_norm})
 _AS_GOOD_AS_WRITES = frozenset({Tensor.data.__set__, Tensor.numpy, Tensor.__array__})  # type: ignore[attr-defined]
 """Setting ``.data`` gives a saved tensor other memory. The others expose it to NumPy, whose writes are invisible."""
 
 
-class Hazards:
-    """Tracks the memory that one backward reads, and raises `Refused` if the overlapping forward would disturb it.
+class Hazards(TorchFunctionMode, Bystander):
+    """The function mode around each forward of one schedule.
 
     Args:
-        nodes: The nodes of the backward's graph with their saved tensors; empty before the first forward.
-        weights: The storages of the model's parameters. No forward may write to those, since an audit of two batches
-            could not undo what NumPy writes.
+        wait: Returns when all backwards that have started have ended.
+        before_call: Is called before each of torch's functions.
     """
 
-    def __init__(self, nodes: Sequence[SavedByNode], weights: Set[torch.UntypedStorage]) -> None:
-        self._weights = weights
+    def __init__(self, wait: Callable[[], None], before_call: Callable[[], None]) -> None:
+        self._wait = wait
+        self._before_call = before_call
         self._storages: weakref.WeakSet[torch.UntypedStorage] = weakref.WeakSet()
-        self._versions: list[tuple[Tensor, int]] = []
         self._copies: list[tuple[Tensor, Tensor]] = []
+
+    def add(self, nodes: Sequence[SavedByNode]) -> None:
+        """Note what the backward of the latest forward will read."""
+        self._copies = []
         for saved in nodes:
-            self._versions += ((parameter, version_of(parameter)) for parameter in saved.parameters)
-            self._storages.update(storages_of(saved.parameters))  # some may be outside the model
-            hidden = list(saved.statistics)
-            for tensor in saved.activations:
-                storage = tensor.untyped_storage()
-                self._storages.add(storage)
-                if not storage.resizable():  # its memory is shared with a NumPy array, or is not torch's
-                    hidden.append(tensor.detach())
-            self._copies += ((tensor, tensor.clone()) for tensor in hidden)
+            self._storages.update(_storages_of(saved.tensors))
+            # Memory that cannot be resized is shared with a NumPy array, or is not torch's.
+            shared = (tensor.detach() for tensor in saved.activations if not tensor.untyped_storage().resizable())
+            self._copies += ((tensor, tensor.clone()) for tensor in shared)
 
-    def before_call(self, func: Any, args: Any, kwargs: dict[str, Any]) -> None:
-        """Check a torch call of the forward before it runs."""
-        if func in _ON_ANY_TENSOR:
-            _refuse(_ON_ANY_TENSOR[func])
-        if func in _ON_PARAMETERS and isinstance(args[0], nn.Parameter):
-            _refuse(_ON_PARAMETERS[func])
-        if func in _MAY_RENORMALIZE and kwargs.get("max_norm") is not None:
-            _refuse(_RENORMALIZES)
-        if is_write(func, kwargs) or func in _AS_GOOD_AS_WRITES:
+    def require_no_hidden_write(self) -> None:
+        """After a forward, raise if it has changed a saved tensor without waiting."""
+        if not all(tensor.allclose(earlier, 0, 0, equal_nan=True) for tensor, earlier in self._copies):
+            _raise_hidden_write()
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = with_dropped_arguments(func, kwargs) or {}
+        self._before_call()
+        if self._disturbs(func, args, kwargs):
             with without_modes():
-                storages = storages_of(args[:1] if func in _AS_GOOD_AS_WRITES else written_by(func, args, kwargs))
-            if not storages.isdisjoint(self._weights):
-                _refuse(_CHANGES_PARAMETER)
-            self._require_unread(storages)
+                self.require_no_hidden_write()
+                self._copies = []
+                self._wait()
+        return func(*args, **kwargs)
+
+    def _disturbs(self, func: Any, args: Any, kwargs: dict[str, Any]) -> bool:
+        if func in _ALWAYS or (func in _ON_PARAMETERS and isinstance(args[0], torch.nn.Parameter)):
+            return True
+        if func in _MAY_RENORMALIZE:
+            return kwargs.get("max_norm") is not None
+        if func in _AS_GOOD_AS_WRITES:
+            written = args[:1]
+        elif is_write(func, kwargs):
+            written = written_by(func, args, kwargs)
         elif func in _NORMS or is_operator(func):
-            with without_modes():
-                self._require_unread(storages_of(_implicitly_written(func, args, kwargs)))
-
-    def after_forward(self, alarms: Alarms) -> None:
-        """Detect writes that no torch call revealed, whose results the backward may have read."""
-        if any(version_of(parameter) != version for parameter, version in self._versions):
-            _refuse(_WRITES)
-        for tensor, earlier in self._copies:
-            alarms.add((tensor != earlier).any(), lambda: _refuse(_WRITES))
-
-    def _require_unread(self, storages: Iterable[torch.UntypedStorage]) -> None:
-        if any(storage in self._storages for storage in storages):
-            _refuse(_WRITES)
+            written = _implicitly_written(func, args, kwargs)
+        else:
+            return False
+        with without_modes():
+            return any(storage in self._storages for storage in _storages_of(written))
 
 
-def storages_of(tensors: Iterable[Tensor]) -> set[torch.UntypedStorage]:
-    """Return the storages of the dense tensors among ``tensors``."""
+def _storages_of(tensors: Iterable[Tensor]) -> set[torch.UntypedStorage]:
     return {tensor.untyped_storage() for tensor in tensors if has_own_storage(tensor)}
 
 
@@ -120,5 +119,8 @@ def _implicitly_written(func: Any, args: Any, kwargs: dict[str, Any]) -> list[An
     return mutable_arguments(func, args, kwargs)
 
 
-def _refuse(refusal: Refusal) -> NoReturn:
-    raise Refused(*refusal.of(Feature.OVERLAP))
+def _raise_hidden_write() -> NoReturn:
+    raise RuntimeError(
+        "a forward has written through NumPy to a tensor that the backward beside it reads, so this gradient may be "
+        "wrong: give each forward an array of its own, or pass waves=1."
+    )

@@ -113,6 +113,10 @@ class Valley(Watcher):
         self._followed, mark = next(entry for entry in self._reached if entry[0] <= room)
         self._streams.follow(mark)
 
+    def follow_to_its_end(self) -> None:
+        """Let the next launches on a GPU wait for all of this backward, which the host has finished."""
+        self._streams.follow(self._reached[-1][1])
+
     def accept_help(self, help_until: Callable[[Callable[[], bool]], None]) -> None:
         self._help = help_until
 

@@ -9,15 +9,13 @@ from wavelet.waves.schedules.builders import (
     over_batches,
     recomputation,
     serial,
-    split_backward,
     tick_tock,
 )
 from wavelet.waves.schedules.optimizations import Optimization
-from wavelet.waves.schedules.schedule import Action, Audit, Schedule, validate
+from wavelet.waves.schedules.schedule import Action, Schedule, validate
 
 __all__ = [
     "Action",
-    "Audit",
     "Optimization",
     "Schedule",
     "inside_modules",
@@ -25,7 +23,6 @@ __all__ = [
     "over_batches",
     "recomputation",
     "serial",
-    "split_backward",
     "tick_tock",
     "validate",
 ]

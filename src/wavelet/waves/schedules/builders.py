@@ -83,20 +83,6 @@ def inside_modules(calls: Sequence[tuple[str, Schedule]], threads: int, *, shard
 
 
 @lru_cache
-def split_backward(threads: int) -> Schedule:
-    """Keep the batch whole; a second wave computes weight gradients while the first computes input gradients.
-
-    If each wave has several intra-op threads, the backward also runs on a wave's thread instead of the caller's, so
-    that the caller's thread count never changes. A changing count would make OpenMP stop and start threads in every
-    batch, and would make torch clear its cache of convolutions.
-    """
-    share = max(1, threads // 2)
-    backward = Action("backward", 0, share, 1 if share > 1 else None)
-    actions = (Action("forward", 0, threads), Action("weights", 0, share, 0), backward)
-    return Schedule("split backward", 1, 2, actions)
-
-
-@lru_cache
 def layer_by_layer(microbatches: int, joined: int, threads: int, waves: int = 1) -> Schedule:
     """Run the forwards of the last ``joined`` microbatches, and then take them backward through each layer together.
 

@@ -2,50 +2,10 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
 from wavelet.waves.schedules.optimizations import Optimization
-
-_DIFFERS = r"the (gradient|loss) of microbatches differs from the whole batch's by \S+ of its size"
-_STATISTICS = r"BatchNorm [^;]*uses the statistics of the whole batch|the forward updates running statistics"
-_AT_START = r"(?:^|(?<=; ))"
-"""Matches only at the start of a clause.
-
-This excludes a finding that has not prevented a split, since that one follows the option that forced the split, or the
-name of another feature that it prevents.
-"""
-_CONCLUSIONS = {
-    rf"{_AT_START}{_DIFFERS}": r"splitting the batch would change the \1",
-    rf"{_AT_START}({_STATISTICS})": r"splitting would change the training, since \1",
-    rf"with trimming {_DIFFERS}": r"trimming would change the \1",
-    r"microbatches would not be faster": "this batch should be fastest without splitting",
-    r"nothing is skipped because": "no further tokens are skipped because",
-    r"activations that would be skipped": r"\g<0>, such as those of the padding",
-    r"the forward changes ('(?:[^']*\.)?forward')": (
-        r"the loss function replaces the model's method \1 (if the loss puts it back, later batches are not affected, "
-        r"and otherwise replace it once, before training)"
-    ),
-    rf"{_AT_START}([^;]+)(?:; [^;]+ is off because the batch could not be audited, as \1(?=;|$)){{2,}}": (
-        r"\1, so the faster kernels could not be audited either"
-    ),
-}
-"""Maps the pattern of a check's finding to its consequence for the user.
-
-Saved states hold the findings, so they are reworded only for printing.
-"""
-WHOLE_BY_OPTIONS = "the options ask for whole batches"
-_PASSED = "the gradient check passed"
-_WOULD_NOT_PAY = ("microbatches would not be faster", "too few tokens can be skipped", "in a batch of this size")
-"""Findings that are not printed if the batch gains anyway, since the user cannot act on them."""
-
-
-def reworded_for_user(reason: str) -> str:
-    """Replace the checks' findings in a schedule's reason by their consequences."""
-    for finding, conclusion in _CONCLUSIONS.items():
-        reason = re.sub(finding, conclusion, reason)
-    return reason
 
 
 class Action(NamedTuple):
@@ -72,44 +32,22 @@ class Action(NamedTuple):
     module: str | None = None
 
 
-class Audit(NamedTuple):
-    """The result of a successful comparison of a batch with the plain loop.
-
-    Args:
-        batch: The number of the audited batch, counting from 0.
-        error: The largest relative difference in the gradient, loss, outputs and buffers.
-        share: The fraction of the samples that were compared. It is below 1 if memory or disk had no room for all.
-    """
-
-    batch: int
-    error: float
-    share: float = 1.0
-
-    def __str__(self) -> str:
-        compared = f"batch {self.batch}" if self.share == 1 else f"{self.share:.0%} of batch {self.batch}"
-        return f"{compared} passed an audit within {self.error:.1g}"
-
-
 @dataclass(frozen=True)
 class Schedule:
     """How a batch runs, and why. Printing it gives one line: what it gains, and what is in the way of more.
 
     Attributes:
-        name: ``"serial"``, ``"tick-tock"``, ``"split backward"``, ``"layer by layer"``, ``"inside modules"``,
-            ``"model parallel"`` or ``"asynchronous"``; ``"undecided"`` before the first batch.
+        name: ``"serial"``, ``"tick-tock"``, ``"layer by layer"``, ``"inside modules"``, ``"model parallel"`` or
+            ``"asynchronous"``; ``"undecided"`` before the first batch.
         microbatches: The number of microbatches; 1 for a whole batch. Inside modules, the maximum over all module
             calls.
         waves: The number of waves that overlap.
         actions: The actions that the executor runs; empty under an asynchronous rule.
         trimmed: Whether padding is removed from the microbatches, or skipped inside the model.
-        reason: Why this schedule was chosen, with details of the checks that the printed line leaves out.
+        reason: What is in the way of a larger gain, in clauses that are separated by semicolons.
         computed: The fraction of the tokens that the linear layers still compute after skipping, weighted by the
-            layers' sizes. The rows that round up the number of tokens in 16 bits count too, so it can exceed 1.
-        rewritten: Which of ``"fast dropout"``, ``"fast attention"``, ``"packed attention"``, ``"fast products"``,
-            ``"widened products"``, ``"fused GELU"``, ``"chunked loss"``, ``"channels-last"``, ``"shared prefixes"``,
-            ``"fast convolutions"``, ``"fused heads"`` and ``"quantized layers"`` have changed an operator.
-        audit: The last audit that this kind of batch has passed, or None. A batch that runs as in the plain loop needs
-            no audit.
+            layers' sizes. Replays and the rows that round up the number of tokens count too, so it can exceed 1.
+        rewritten: The names of the kernels that have run, such as ``"fast attention"`` or ``"fused cross-entropy"``.
         kept: The fraction of the tokens, padding included, that remain after trimming. ``computed`` is a fraction of
             these. Tokens that the model does not compute on, such as the labels of audio, count as remaining.
         batches: How many whole batches of one update have overlapped, this one included. The ``microbatch`` of an
@@ -128,7 +66,6 @@ class Schedule:
     reason: str = ""
     computed: float = 1.0
     rewritten: tuple[str, ...] = ()
-    audit: Audit | None = None
     kept: float = 1.0
     batches: int = 1
     overlap: str = ""
@@ -162,19 +99,8 @@ class Schedule:
         batches = "whole batches" if self.microbatches == 1 else f"{self.microbatches} microbatches"
         waves = "1 wave" if self.waves == 1 else f"{self.waves} waves"
         gains = self._gains()
-        findings = " ".join(self.reason.split()).split("; ")
-        reason = reworded_for_user("; ".join(finding for finding in findings if self._is_in_the_way(finding)))
         result = f"{', '.join(gains) or 'no work saved'} ({batches}, {waves})"
-        return f"{result}: {reason}" if reason else result
-
-    def _is_in_the_way(self, finding: str) -> bool:
-        """Whether a part of the reason prevents a larger gain."""
-        if finding.startswith(_PASSED):
-            return False
-        # Asking for whole batches is how the user asks for the overlap.
-        if finding == WHOLE_BY_OPTIONS and (self.batches > 1 or self.overlap):
-            return False
-        return not (self._gains() and finding.endswith(_WOULD_NOT_PAY))
+        return f"{result}: {self.reason}" if self.reason else result
 
     def _gains(self) -> list[str]:
         gains = []

@@ -8,7 +8,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import wavelet
-from tests.optimizations.kernels.convolutional.networks import WITH_KERNELS
+from tests.support.networks import WITH_KERNELS
 from tests.support.texts import assert_close, gradients
 from wavelet.devices import allocator
 from wavelet.devices.convolutional.algorithms import DirectSum

@@ -167,8 +167,7 @@ class Predicted(UpdateRule):
             self._predictor.use_fused_kernel(gradients)
             norm = self._largest_norm(hyper_parameters)
             norm = None if norm == math.inf else norm
-            with self._calling_hooks(wave):
-                self._predictor.step(gradients, hyper_parameters, norm, keeps=total is self._total)
+            self._predictor.step(gradients, hyper_parameters, norm, keeps=total is self._total)
         if self.loss_scale is not None:
             self.loss_scale.follow(wave)
 

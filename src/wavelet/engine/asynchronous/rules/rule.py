@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from typing import Any, ClassVar
 
 import torch
@@ -14,7 +13,6 @@ from torch.optim import Optimizer
 from wavelet._utils._torch import foreach
 from wavelet.devices import Device
 from wavelet.devices.gradients import Gradients, add_, all_finite, divide_, give_gradients, multiply_, take_gradients
-from wavelet.engine.asynchronous.hook_lock import HookLock
 from wavelet.engine.asynchronous.optimizer import OptimizerCopy
 from wavelet.engine.optimizers.hyper_parameters import HyperParameters, Numbers, read_hyper_parameters
 from wavelet.engine.optimizers.loss_scale import LossScale
@@ -66,7 +64,6 @@ class UpdateRule(ABC):
         """The weights that have not been trained yet, for which all waves share one storage."""
         self.after_update: Callable[[int], object] | None = None  # called with the wave that has just been updated
         self._is_fused = False
-        self.hook_lock = HookLock()
         self._num_accumulated = [0] * self.num_waves
         self._numbers = Numbers(read_hyper_parameters(optimizer))
         self.optimizers = self._make_optimizers(list(user_parameters), optimizer)
@@ -202,11 +199,10 @@ class UpdateRule(ABC):
         self.optimizer_of(wave).grad_norm = None  # the update may be skipped
         # What the update frees may belong to another stream, which would reuse it while this one still reads it.
         self._device.share(self.optimizer_of(wave).replaceable())
-        with self._calling_hooks(wave):
-            self._update(wave, gradients, hyper_parameters)
-            if self.after_update is not None and gradients is not None:
-                with torch.no_grad():
-                    self.after_update(wave)
+        self._update(wave, gradients, hyper_parameters)
+        if self.after_update is not None and gradients is not None:
+            with torch.no_grad():
+                self.after_update(wave)
         if self.loss_scale is not None:
             self.loss_scale.updated(wave, finite=gradients is not None)
         self.exchange.updated(wave)
@@ -235,10 +231,6 @@ class UpdateRule(ABC):
     def optimizer_of(self, wave: int) -> OptimizerCopy:
         """Return the optimizer whose state belongs to the weights of ``wave``."""
         return self.optimizers[wave % len(self.optimizers)]
-
-    def has_hooks(self, wave: int) -> bool:
-        """Whether any code but torch's runs in an update of ``wave``."""
-        return self.after_update is not None or self.optimizer_of(wave).is_observed()
 
     def write(self, index: int, value: Tensor) -> None:
         """Write ``value`` into parameter ``index`` of every wave."""
@@ -313,9 +305,6 @@ class UpdateRule(ABC):
         for wave, gradients in zip(self.weights, kept["gradients"], strict=True):
             for parameter, gradient in zip(wave, gradients, strict=True):
                 parameter.grad = gradient
-
-    def _calling_hooks(self, wave: int) -> AbstractContextManager[Any]:
-        return self.hook_lock.held() if self.has_hooks(wave) else nullcontext()
 
     def _take(self, wave: int) -> tuple[Gradients, Share]:
         """Take the gradient sum for the update of ``wave``, together with this rank's share of it."""

@@ -14,9 +14,9 @@ from wavelet.engine.runner.budget.fitting import Fitting
 from wavelet.engine.runner.budget.meter import Meter
 from wavelet.engine.runner.budget.recompute import recomputable
 from wavelet.engine.runner.context import BatchContext
-from wavelet.optimizations.microbatches.split import Split
-from wavelet.optimizations.microbatches.verdict import Evidence
-from wavelet.optimizations.skipping.fast_path import FastPath
+from wavelet.engine.runner.gradient import is_direct
+from wavelet.microbatches.split import Split
+from wavelet.tape.forward import Switches
 from wavelet.waves.memory.footprint import Footprint
 
 _ROOM_FOR_OVERLAP = 1.7
@@ -53,7 +53,7 @@ def fitting_for(
     footprint: Callable[[int], Footprint],
     room: float,
     waves: int,
-    fast: FastPath | None,
+    switches: Switches | None,
 ) -> tuple[Fitting, list[list[int]]]:
     """Return a `Fitting`, which bounds the memory of any group of the batch's samples, and the groups in ``split``.
 
@@ -62,7 +62,7 @@ def fitting_for(
     Args:
         split: The microbatches that were chosen for speed, or the whole batch.
         waves: The number of waves, which share the intra-op threads if the batch is split.
-        fast: The fast path with which the batch will run, or None.
+        switches: The options of the tape with which the batch will run, or None.
     """
     rows = rows_or_one(context)
     model = context.model
@@ -74,18 +74,17 @@ def fitting_for(
         return trim(batch, sides, needed_widths(batch, sides))[0]
 
     threads = torch.get_num_threads()
-    if split.verdict is not None:
-        min_rows = split.verdict.evidence.min_rows
+    if split.finding is not None:
+        min_rows = split.finding.min_rows
         threads = max(1, threads // waves)
     elif model.is_compiled():  # any other batch size would trigger a recompilation
         min_rows = rows.size
     else:
         min_rows = _MIN_ROWS_UNCHECKED
     blocks = [] if model.is_compiled() else recomputable(model.module)
-    # Whether the real backward will write weight gradients directly into ``.grad``.
-    direct = (split.verdict is not None or fast is not None) and not model.wrappers
-    fitting = Fitting(meter, footprint, blocks, select, min_rows, room, direct, threads, fast)
-
+    fitting = Fitting(
+        meter, footprint, blocks, select, min_rows, room, is_direct(model, split, switches), threads, switches
+    )
     lengths = sample_lengths(rows, sides).sum(1).tolist()
     groups = [_longest_first(microbatch.rows or list(range(rows.size)), lengths) for microbatch in split.microbatches]
     groups.sort(key=lambda group: -max((lengths[row] for row in group), default=0))
@@ -94,7 +93,7 @@ def fitting_for(
 
 def cut_to_fit(
     context: BatchContext,
-    evidence: Evidence,
+    split: Split,
     fitting: Fitting,
     groups: list[list[int]],
     overlaps: bool,
@@ -106,11 +105,11 @@ def cut_to_fit(
     With ``wants_fewest``, the whole batch is regrouped into as few microbatches as fit.
 
     Args:
-        evidence: What the gradient check has found, such as the padding that is trimmed.
+        split: The checked microbatches that were chosen for speed.
         groups: The sample indices of each microbatch, sorted as by `fitting_for`: the longest sample must come first.
     """
     rows = rows_or_one(context)
-    lengths = sample_lengths(rows, evidence.sides)
+    lengths = sample_lengths(rows, split.sides)
     smallest = groups[0][: fitting.min_rows]  # the smallest microbatch that holds the longest sample
     recomputed = fitting.fewest_recomputed([smallest])
     if wants_fewest:
@@ -120,7 +119,8 @@ def cut_to_fit(
     def within(limit: float) -> list[list[int]]:
         return [part for group in groups for part in fitting.cut(group, recomputed, limit)]
 
-    is_serial = recomputed > 0 or (evidence.cost is not None and evidence.cost.is_serial)
+    cost = split.finding and split.finding.cost
+    is_serial = recomputed > 0 or bool(cost and cost.is_serial)
     if is_serial or not overlaps:
         parts = within(fitting.room)
     else:

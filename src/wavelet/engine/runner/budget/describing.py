@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from wavelet.engine.runner.budget.resting import Resting
-from wavelet.optimizations.microbatches.split import Split
+from wavelet.microbatches.split import Split
 from wavelet.waves.memory.costs import one_wave_bytes
 from wavelet.waves.memory.plan import BudgetError, at_least
 from wavelet.waves.memory.profile import Profile

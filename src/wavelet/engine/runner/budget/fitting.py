@@ -23,10 +23,9 @@ from typing import Any
 from torch import nn
 
 from wavelet.batch.shapes import shapes_in
-from wavelet.decisions.faults import is_due_to_the_loss
-from wavelet.engine.runner.budget.meter import MeasuredStep, Meter
-from wavelet.optimizations.microbatches.split import Split
-from wavelet.optimizations.skipping.fast_path import FastPath
+from wavelet.engine.runner.budget.meter import MeasuredStep, Meter, may_be_due_to_samples
+from wavelet.microbatches.split import Split
+from wavelet.tape.forward import Switches
 from wavelet.waves.memory.footprint import Footprint
 from wavelet.waves.memory.recorders import BlockBytes
 from wavelet.waves.memory.sizing import GROWTH, Search, cut_evenly, num_fitting
@@ -47,7 +46,7 @@ class Fitting:
         select: A function that builds a microbatch from sample indices.
         min_rows: The fewest samples that a microbatch may have.
         room: The bytes available for activations.
-        direct, threads, fast: The settings of the real run, which are passed to `Meter.measure`.
+        direct, threads, switches: The settings of the real run, which are passed to `Meter.measure`.
     """
 
     meter: Meter
@@ -58,7 +57,7 @@ class Fitting:
     room: float
     direct: bool
     threads: int
-    fast: FastPath | None = None
+    switches: Switches | None = None
 
     def fewest_recomputed(self, groups: Sequence[list[int]]) -> int:
         """Return how many blocks must be recomputed for every group to fit; all of them if that does not suffice."""
@@ -90,7 +89,7 @@ class Fitting:
             try:
                 search.note(size, self.measure(self.select(samples[:size]), recomputed, exactly=exactly))
             except Exception as error:
-                if has_all_samples or not is_due_to_the_loss(error):
+                if has_all_samples or not may_be_due_to_samples(error):
                     raise
                 search.limit_next(2 * size)  # a loss that needs whole batches may refuse this size
                 continue
@@ -145,7 +144,7 @@ class Fitting:
     def measure_anew(self, batch: Any, recomputed: int) -> None:
         """Measure a microbatch, even if a similar one has been measured."""
         footprint, blocks = self.footprint(recomputed), self.blocks[:recomputed]
-        self.meter.measure(footprint, MeasuredStep(batch, blocks, self.direct, self.fast), self.threads)
+        self.meter.measure(footprint, MeasuredStep(batch, blocks, self.direct, self.switches), self.threads)
 
     def _largest_measurable(self, samples: list[int], recomputed: int, search: Search, limit: float) -> int:
         """Return how many of the first samples a measurement has room for."""

@@ -13,12 +13,11 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from wavelet.decisions.refusal import Code, Feature, Refused
 from wavelet.devices import Device
 from wavelet.devices.device import RandomState
 from wavelet.engine.runner.budget.fitting import Fitting
 from wavelet.engine.runner.model import Model
-from wavelet.optimizations.microbatches.split import Split
+from wavelet.microbatches.split import Split
 from wavelet.waves.memory.edges import BlockEdges
 from wavelet.waves.memory.gates import NewPath, Passage
 from wavelet.waves.memory.interlock import Chain, Interlock
@@ -28,12 +27,13 @@ from wavelet.waves.turns import Turns
 
 @dataclass
 class GatedBatch:
-    """The memory plan for one attempt at a batch.
+    """The memory plan of one batch.
 
     Args:
         split, fitting: The batch's microbatches, and the measurements of their memory.
         recomputed: The number of recomputed blocks.
         chains, interlocks: Each microbatch's memory at each block, and what its gates wait for.
+        may_stop: Whether a forward may be stopped, to measure a new path through the model.
         passages: The progress through the gates of each forward so far, the latest first.
     """
 
@@ -42,6 +42,7 @@ class GatedBatch:
     recomputed: int
     chains: list[Chain]
     interlocks: list[Interlock]
+    may_stop: bool
     passages: list[Passage] = field(default_factory=list)
 
 
@@ -68,7 +69,7 @@ class Gating:
             self._log = None
 
     def measure_new_path(self) -> None:
-        """Measure the microbatch whose forward was refused for its path through the model."""
+        """Measure the microbatch whose forward was stopped for its path through the model."""
         measure, self._measure_path = self._measure_path, None
         assert measure is not None
         measure()
@@ -87,9 +88,9 @@ class Gating:
         try:
             with fitting.meter.recomputing(fitting.blocks[: batch.recomputed]), edges.forward(passage):
                 yield passage
-        except NewPath:  # unlike `Refused`, it passes through a loss function's exception handlers
+        except NewPath:
             self._measure_path = partial(self._measure, batch, index, random_state, edges)
-            raise Refused(Code.NEW_PATH, "the forward takes a path that was not measured", Feature.PLAN) from None
+            raise
         finally:
             edges.remove()
 
@@ -98,7 +99,6 @@ class Gating:
             self._num_passages += 1
         else:  # round up to a multiple of the waves, so that a log shows each batch's first microbatch as the tick
             self._num_passages += self._waves - self._num_passages % self._waves
-            batch.passages.clear()  # an audit, which may have ended with an error, has left these
         ahead = batch.passages[: self._waves - 1]
         interlock, chain = batch.interlocks[index], batch.chains[index]
         passage = Passage(self._num_passages, 0, interlock, ahead, turns, self._device, self._log, chain)
@@ -113,7 +113,7 @@ class Gating:
         if self._log is None:
             awaited = {position for other in later for entry in other.entries for position in entry}
             needed = {"blocks": interlock.gates(), "positions": awaited}
-        paths = footprint.paths if any(footprint.paths) else None
+        paths = footprint.paths if batch.may_stop and any(footprint.paths) else None
         return BlockEdges(self._model.module, footprint.blocks, paths, **needed)
 
     def _measure(self, batch: GatedBatch, index: int, as_in_forward: RandomState, edges: BlockEdges) -> None:
@@ -126,7 +126,7 @@ class Gating:
             batch.fitting.measure_anew(batch.split.microbatches[index].batch, batch.recomputed)
         finally:
             current.restore()
-        # The measurement took another path, so allow this one, or it would stop every attempt.
+        # The measurement took another path, so allow this one, or it would stop the batch again.
         if len(footprint.paths) == num_paths:
             last = footprint.paths[-1]
             names = {*last, *edges.calls}

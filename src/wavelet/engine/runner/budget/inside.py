@@ -18,27 +18,25 @@ from typing import Any, NamedTuple
 
 from torch import nn
 
-from wavelet._utils._torch import self_tests
 from wavelet.batch.cost import elements_of
 from wavelet.batch.rows import Rows
 from wavelet.batch.shapes import shapes_in
-from wavelet.decisions.refusal import Code, Feature, Refusal, blames_fast_path, refused_feature
 from wavelet.devices import Device
 from wavelet.engine.runner.budget.fitting import Fitting
-from wavelet.engine.runner.budget.meter import Meter
+from wavelet.engine.runner.budget.meter import Meter, may_be_due_to_samples
 from wavelet.engine.runner.budget.whole import WholeBatch
+from wavelet.engine.runner.inside.checking import TWO_DO_NOT_FIT
 from wavelet.engine.runner.inside.history import ModuleHistory
-from wavelet.engine.runner.inside.independence import TWO_DO_NOT_FIT
 from wavelet.engine.runner.inside.modules import InsideModules
 from wavelet.engine.runner.model import Model
-from wavelet.optimizations.microbatches.retry import Retry, may_be_due_to_splitting
-from wavelet.optimizations.microbatches.split import SplitRequest
-from wavelet.optimizations.skipping.fast_path import FastPath
+from wavelet.microbatches.rehearsal import RehearsalClock
+from wavelet.microbatches.split import SplitRequest
+from wavelet.tape.forward import Switches
 from wavelet.waves.executor import Executor
 from wavelet.waves.memory.footprint import Footprint, elements, peak_of, single_block
 from wavelet.waves.memory.recorders import BlockBytes, BlockSeconds
 
-_OUTPUTS_DO_NOT_FIT = Refusal(Code.OVER_BUDGET, "its outputs do not fit")
+_OUTPUTS_DO_NOT_FIT = "its outputs do not fit"
 _ROOM_FOR_CHECK = 3
 """The memory that checking a module needs, in multiples of one sample's activations: two samples and temporaries."""
 _MAX_HELD = 0.6
@@ -56,22 +54,22 @@ class WholeBatchPlan(NamedTuple):
     """How a whole batch runs within a budget.
 
     Args:
-        inside: The feature that runs modules as microbatches, or None if no module runs that way.
+        inside: Runs modules as microbatches, or None if no module runs that way.
         recomputed: The blocks that are recomputed for the whole batch.
         peak: The peak bytes of activations. With microbatches this is all of the room, since they fill what is left.
-        fast: The fast path with which the batch was measured, or None.
+        switches: The options of the tape with which the batch was measured, or None.
     """
 
     inside: InsideModules | None
     recomputed: Sequence[nn.Module]
     peak: int
-    fast: FastPath | None
+    switches: Switches | None
 
     def as_fitting(self, fitting: Fitting, batch: Any) -> Fitting:
         """Return a copy of ``fitting`` in which the model is a single block with this plan's peak."""
         shapes = shapes_in(batch)
         footprint = Footprint((None,), [(shapes, single_block(self.peak))], timed=(elements(shapes), _UNTIMED))
-        return replace(fitting, footprint=lambda _: footprint, blocks=self.recomputed, fast=self.fast)
+        return replace(fitting, footprint=lambda _: footprint, blocks=self.recomputed, switches=self.switches)
 
 
 class InsidePlanner:
@@ -81,10 +79,11 @@ class InsidePlanner:
         executor: The executor that recomputes the modules' microbatches in the backward.
     """
 
-    def __init__(self, model: Model, device: Device, meter: Meter, timeout: float) -> None:
+    def __init__(self, model: Model, device: Device, meter: Meter, clock: RehearsalClock, timeout: float) -> None:
         self._model = model
         self._device = device
         self._meter = meter
+        self._clock = clock
         self._timeout = timeout
         self._histories: dict[str, ModuleHistory] = {}  # by the kind of batch
         # For each kind, the elements of the smallest batch that has needed microbatches inside modules.
@@ -93,7 +92,7 @@ class InsidePlanner:
         self.executor = Executor(model.device, timeout)
 
     def choose(
-        self, kind: str, rows: Rows, request: SplitRequest, retry: Retry, fitting: Fitting, samples: list[int]
+        self, kind: str, rows: Rows, request: SplitRequest, fitting: Fitting, samples: list[int]
     ) -> WholeBatchPlan | None:
         """Return a plan if the batch runs with microbatches inside modules or under FSDP, and otherwise None.
 
@@ -106,7 +105,7 @@ class InsidePlanner:
             samples: The indices of all samples, the longest first.
         """
         room = int(max(0, fitting.room))
-        if not self._may_split_modules(retry):
+        if not self._may_split_modules():
             request = replace(request, count=1)
         if self._model.is_sharded:
             return self._plan(kind, rows, request, fitting, room)
@@ -115,11 +114,9 @@ class InsidePlanner:
         if not self._is_needed(kind, rows.batch) and fitting.peak(samples, 0, room) <= room:
             return None
         try:
-            fast = fitting.fast and fitting.fast.around_split_modules()
-            plan = self._plan(kind, rows, request, replace(fitting, fast=fast), room)
+            plan = self._plan(kind, rows, request, fitting, room)
         except Exception as error:
-            names_other_feature = blames_fast_path(error) or refused_feature(error) is Feature.DROPPED_CACHES
-            if names_other_feature or not may_be_due_to_splitting(error):
+            if not may_be_due_to_samples(error):
                 raise
             return None  # the loss rejects the placeholder outputs of the measurement
         return plan if plan.inside else None
@@ -130,7 +127,7 @@ class InsidePlanner:
         if history is None or not history.refused:
             return ""
         name, refusal = next(iter(history.refused.items()))
-        return f" {repr(name) if name else 'The model'} cannot run as microbatches because {refusal.text}."
+        return f" {repr(name) if name else 'The model'} cannot run as microbatches because {refusal}."
 
     def begin_batch(self) -> None:
         """Forget the modules that were refused for a batch that then did not run."""
@@ -156,15 +153,13 @@ class InsidePlanner:
         self._footprints = {key: Footprint.from_state(stored) for key, stored in state["footprints"].items()}
         self._needed = dict(state["needed"])
 
-    def _may_split_modules(self, retry: Retry) -> bool:
+    def _may_split_modules(self) -> bool:
         model = self._model
-        if Feature.INSIDE in retry.refusals:
-            return False
         if model.wrappers:  # DDP would see each microbatch's backward
             return False
         if model.is_compiled():  # compiled code does not call the modules' forwards
             return False
-        return not (model.needs_own_backward() or self_tests.obstacle(self_tests.MICROBATCHES))
+        return not model.needs_own_backward()
 
     def _is_needed(self, kind: str, batch: Any) -> bool:
         """Whether a batch is over half as large as one that has needed microbatches inside modules.
@@ -176,20 +171,23 @@ class InsidePlanner:
     def _plan(self, kind: str, rows: Rows, request: SplitRequest, fitting: Fitting, room: int) -> WholeBatchPlan:
         """Return the first plan that fits, or else the last that was tried. An unsharded batch is known not to fit."""
         is_sharded = self._model.is_sharded
-        whole = self._whole(kind, rows, request, fitting.fast, room)
+        # The outputs of microbatches are assembled in torch's usual layout.
+        switches = fitting.switches and replace(fitting.switches, channels_last=False, fast_convolutions=False)
+        whole = self._whole(kind, rows, request, switches, room)
         history = whole.history
         if is_sharded and not self._is_needed(kind, rows.batch):
             peak = peak_of(whole.bound((), is_inside=False))
             if peak <= room:
-                return WholeBatchPlan(None, (), peak, whole.fast)
+                return WholeBatchPlan(None, (), peak, whole.switches)
 
         if request.count != 1:
             bound = whole.bound((), is_inside=True)
             while _refuse_what_does_not_fit(history, bound, rows.size, room):
                 bound = whole.bound((), is_inside=True)
+            whole.find_reads_of_padding()
         is_inside = request.count != 1 and bool(history.used())
         if not is_inside and not is_sharded:  # the caller recomputes blocks by itself
-            return WholeBatchPlan(None, (), room + 1, whole.fast)
+            return WholeBatchPlan(None, (), room + 1, whole.switches)
 
         recomputed: Sequence[nn.Module] = ()
         modules = [self._model.module.get_submodule(name) for name in history.used()] if is_inside else []
@@ -197,22 +195,21 @@ class InsidePlanner:
             recomputed = _fewest_recomputed(whole, _apart_from(fitting.blocks, modules), is_inside=is_inside)
             bound = whole.bound(recomputed, is_inside=is_inside)
         if not is_inside or peak_of(bound) > room:
-            return WholeBatchPlan(None, recomputed, peak_of(bound), whole.fast)
+            return WholeBatchPlan(None, recomputed, peak_of(bound), whole.switches)
         size = elements_of(rows.batch)
         self._needed[kind] = min(size, self._needed.get(kind, size))
-        return WholeBatchPlan(whole.make_inside(room - bound.saved[0]), recomputed, room, whole.fast)
+        return WholeBatchPlan(whole.make_inside(room - bound.saved[0]), recomputed, room, whole.switches)
 
-    def _whole(self, kind: str, rows: Rows, request: SplitRequest, fast: FastPath | None, room: int) -> WholeBatch:
+    def _whole(self, kind: str, rows: Rows, request: SplitRequest, switches: Switches | None, room: int) -> WholeBatch:
         history = self._histories.setdefault(kind, ModuleHistory())
         keeps_caches = self._meter.keeps_caches
         make_inside = partial(
             InsideModules,
-            *(self._model, self._device, self.executor, self._timeout, history, request),
-            is_lenient=self._model.is_sharded,
+            *(self._model, self._device, self.executor, self._clock, self._timeout, history, request),
             keeps_caches=keeps_caches,
         )
-        key = f"{kind}/{rows.size}/{fast and fast.key()}/{keeps_caches}"
-        return WholeBatch(self._meter, self._footprints, key, history, rows, fast, make_inside, room)
+        key = f"{kind}/{rows.size}/{switches}/{keeps_caches}"
+        return WholeBatch(self._meter, self._footprints, key, history, rows, switches, make_inside, room)
 
 
 def _refuse_what_does_not_fit(history: ModuleHistory, bound: BlockBytes, num_samples: int, room: int) -> bool:

@@ -14,20 +14,16 @@ from typing import NamedTuple
 
 import torch
 
-from wavelet.decisions.refusal import Code, Feature, Refusal
 from wavelet.engine.runner.budget.fitting import Fitting
 from wavelet.engine.runner.budget.gating import GatedBatch, Gating
 from wavelet.engine.runner.budget.inside import WholeBatchPlan
 from wavelet.engine.runner.budget.recompute import recomputable
 from wavelet.engine.runner.budget.record import PlanRecord
 from wavelet.engine.runner.budget.room import BatchMemory, Room
-from wavelet.engine.runner.choosing.choice import BatchChoice
-from wavelet.engine.runner.choosing.chooser import Chooser
-from wavelet.engine.runner.features.interface import RecomputedBlocks
+from wavelet.engine.runner.choice import BatchChoice
 from wavelet.engine.runner.model import Model
-from wavelet.optimizations.microbatches.retry import Retry
-from wavelet.optimizations.microbatches.split import Split
-from wavelet.optimizations.microbatches.verdict import Verdict
+from wavelet.engine.runner.scheduler import Scheduler
+from wavelet.microbatches.split import Split
 from wavelet.waves import schedules
 from wavelet.waves.memory.costs import chain_of
 from wavelet.waves.memory.footprint import peak_of
@@ -36,7 +32,6 @@ from wavelet.waves.memory.profile import Profile
 from wavelet.waves.memory.search import best_interlock, interlock_between
 from wavelet.waves.schedules import Schedule
 
-_ONE_WAVE = Refusal(Code.OVER_BUDGET, "the budget has room for one wave", Feature.SECOND_WAVE)
 _LEAST_FOR_OVERLAP = 1.25
 """The activation memory, as a multiple of one microbatch's peak, below which two waves are slower than one."""
 
@@ -48,7 +43,7 @@ class Fit(NamedTuple):
     """Microbatches whose memory is known, and the number of blocks that they recompute.
 
     Args:
-        fitting: Holds the memory bound of each microbatch, and the fast path with which it was measured.
+        fitting: Holds the memory bound of each microbatch, and the switches with which it was measured.
         whole: The plan of a whole batch that has microbatches inside modules or runs under FSDP; otherwise None.
     """
 
@@ -62,34 +57,32 @@ class Pacing:
     """Turns a `Fit` into a `BatchChoice` with a schedule and gates, and reports it to the `PlanRecord`.
 
     Args:
-        chooser: Chooses the schedule, if memory allows several waves.
+        scheduler: Chooses the schedule, if memory allows several waves.
     """
 
     def __init__(
-        self, model: Model, chooser: Chooser, gating: Gating, room: Room, record: PlanRecord, waves: int
+        self, model: Model, scheduler: Scheduler, gating: Gating, room: Room, record: PlanRecord, waves: int
     ) -> None:
         self._model = model
-        self._chooser = chooser
+        self._scheduler = scheduler
         self._gating = gating
         self._room = room
         self._record = record
         self._waves = waves
         self._has_given_plan = record.plan is not None
 
-    def choice(
-        self, fit: Fit, verdict: Verdict | None, profile: Profile, memory: BatchMemory, retry: Retry
-    ) -> BatchChoice:
+    def choice(self, fit: Fit, profile: Profile, memory: BatchMemory, *, may_stop: bool) -> BatchChoice:
         """Choose the schedule of microbatches that fit, and the gates at which their forwards wait.
 
         ``profile`` has the most memory of any microbatch at each block, and ``memory`` has the bytes available to this
-        batch.
+        batch. ``may_stop`` says whether a forward may be stopped, to plan the batch again.
         """
         bounds = fit.fitting.bounds(fit.split, fit.recomputed)
         # With two waves each pair of microbatches has its own gates, so that small ones wait less than the largest.
         has_gates_by_pair = self._waves == 2 and not self._has_given_plan
         typical_peak = median(map(peak_of, bounds)) if has_gates_by_pair else profile.peak
         is_tight = not self._has_given_plan and memory.room < _LEAST_FOR_OVERLAP * typical_peak
-        split, schedule = self._schedule(fit, verdict, retry, is_tight=is_tight)
+        schedule = self._schedule(fit, is_tight=is_tight)
 
         interlock = self._interlock(profile, schedule, memory, is_timed=fit.whole is None)
         chains = [chain_of(replace(profile, bytes=bound), self._waves) for bound in bounds]
@@ -98,47 +91,27 @@ class Pacing:
             interlocks[1:] = [
                 interlock_between(ahead, behind, self._room.last_bytes) for ahead, behind in pairwise(chains)
             ]
-        watch = partial(self._gating.watch, GatedBatch(split, fit.fitting, fit.recomputed, chains, interlocks))
-
-        fast = fit.fitting.fast
-        if fast is not None:
-            fast = replace(fast, gates=fit.fitting.footprint(fit.recomputed).gates(self._model.module))
-        features = self._chooser.in_order(split, schedule, fast)
-        if fit.whole is not None and fit.whole.inside is not None:
-            features += (fit.whole.inside,)
+        gated = GatedBatch(fit.split, fit.fitting, fit.recomputed, chains, interlocks, may_stop)
+        inside = fit.whole and fit.whole.inside and replace(fit.whole.inside, may_stop=may_stop)
+        notes: tuple[str, ...] = ()
         if fit.recomputed:
-            features += (RecomputedBlocks(),)
-        # An audit's plain loop frees each gradient at once, so it may also use the memory reserved for gradients.
-        for_gradients = 0 if self._model.is_sharded else memory.resting.gradients
-        room = int(min(memory.room, self._room.allowed(profile, memory))) + for_gradients
-        has_lost_wave = not split.is_whole and (fit.recomputed or is_tight)
-        refusals = {Feature.SECOND_WAVE: _ONE_WAVE} if has_lost_wave else {}
-        return BatchChoice(split, schedule, verdict, features, watch, room=room, is_bounded=True, refusals=refusals)
+            notes = (f"the budget needs {fit.recomputed} of {len(recomputable(self._model.module))} blocks recomputed",)
+        watch = partial(self._gating.watch, gated)
+        return BatchChoice(fit.split, schedule, fit.fitting.switches, notes, watch, inside, is_bounded=True)
 
-    def _schedule(self, fit: Fit, verdict: Verdict | None, retry: Retry, *, is_tight: bool) -> tuple[Split, Schedule]:
-        """Return the split and its schedule. If only one wave may run, the split gets a note that says why."""
-        split = fit.split
-        refusal = retry.refusals.get(Feature.SECOND_WAVE)
-        if not (fit.recomputed or is_tight or refusal):
+    def _schedule(self, fit: Fit, *, is_tight: bool) -> Schedule:
+        if not fit.recomputed and not is_tight:
             # Weight gradients that wait for the other wave would hold memory.
-            schedule = self._chooser.scheduler.schedule(split, verdict, shares_work=False)
-            schedules.validate(schedule, microbatches=len(split.microbatches), bounded=True)
-            return split, schedule
-        if fit.recomputed:
-            num_blocks = len(recomputable(self._model.module))
-            split = split.with_note(f"the budget needs {fit.recomputed} of {num_blocks} blocks recomputed")
-        elif refusal:
-            split = split.with_note(f"there is one wave because {refusal.text}")
-        elif not split.is_whole:
-            split = split.with_note(_ONE_WAVE.text)
-        return split, schedules.serial(len(split.microbatches), torch.get_num_threads())
+            return self._scheduler.schedule(fit.split, shares_work=False)
+        schedule = schedules.serial(len(fit.split.microbatches), torch.get_num_threads())
+        return schedule if fit.split.is_whole else replace(schedule, reason="the budget has no room for a second")
 
     def _interlock(self, profile: Profile, schedule: Schedule, memory: BatchMemory, *, is_timed: bool) -> Interlock:
         """Return the gates that the largest microbatch needs, and note the plan."""
         allowed = self._room.allowed(profile, memory)
         chain = chain_of(profile, self._waves)
         if schedule.waves > 1:
-            interlock = _best_interlock(chain, self._waves, int(max(profile.peak, self._room.capped(allowed))))
+            interlock = _best_interlock(chain, self._waves, int(max(profile.peak, allowed)))
         else:  # at every gate a forward waits until all earlier microbatches are done
             all_done = (profile.num_blocks + 1,) * (self._waves - 1)
             interlock = Interlock((all_done,) * profile.num_blocks)

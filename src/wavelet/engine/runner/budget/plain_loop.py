@@ -14,29 +14,25 @@ from typing import NamedTuple
 import torch
 
 from wavelet.batch.rows import Rows
-from wavelet.decisions.faults import is_due_to_the_loss
-from wavelet.decisions.refusal import Code, Refusal
+from wavelet.devices import bytes_of
 from wavelet.engine.runner.budget.cutting import fitting_for
 from wavelet.engine.runner.budget.fitting import Fitting
 from wavelet.engine.runner.budget.gating import GatedBatch, Gating
-from wavelet.engine.runner.budget.meter import Meter
+from wavelet.engine.runner.budget.meter import Meter, may_be_due_to_samples
 from wavelet.engine.runner.budget.record import PlanRecord
 from wavelet.engine.runner.budget.room import BatchMemory
-from wavelet.engine.runner.choosing.choice import BatchChoice
-from wavelet.engine.runner.choosing.chooser import Chooser
+from wavelet.engine.runner.choice import BatchChoice
 from wavelet.engine.runner.context import BatchContext
-from wavelet.optimizations.microbatches.check_runs import CheckLimit
-from wavelet.optimizations.microbatches.retry import Retry
-from wavelet.optimizations.microbatches.split import Split
+from wavelet.microbatches.split import Split
 from wavelet.waves.memory.costs import chain_of
 from wavelet.waves.memory.footprint import Footprint
 from wavelet.waves.memory.interlock import Interlock
 
-FITS = Refusal(Code.SLOWER_ON_GPU, "the whole batch fits in the budget")
+FITS = "the whole batch fits in the budget"
 AMPLE = 2
 """No optimization makes a batch take more than this multiple of the plain loop's memory, whatever the data are.
 
-The costliest holds each activation in two layouts.
+A replay holds the activations of all tokens beside those of the real ones.
 """
 _WORKSPACE = 8 * 2**20
 """The bytes allowed for each thread's buffers in the kernels, which do not shrink with the batch."""
@@ -79,7 +75,9 @@ class PlainLoopMemory:
         if peak > room:
             self._too_large[context.kind] = context.elements
             return None
-        return PlainBatch(whole, fitting, AMPLE * int(peak) + _WORKSPACE * torch.get_num_threads())
+        # Lazy outputs that outlive an update keep the weights from before it.
+        old_weights = sum(bytes_of(weight) for weight in context.model.parameters if weight.requires_grad)
+        return PlainBatch(whole, fitting, AMPLE * int(peak) + old_weights + _WORKSPACE * torch.get_num_threads())
 
     def state_dict(self) -> dict[str, float]:
         """Return the number of elements from which each kind of batch is too large."""
@@ -95,7 +93,7 @@ class PlainLoopMemory:
         try:
             return self._meter.activation_bytes(fitting.select(few), ()) * len(samples) / max(1, len(few))
         except Exception as error:
-            if not is_due_to_the_loss(error):
+            if not may_be_due_to_samples(error):
                 raise
             return 0
 
@@ -105,27 +103,21 @@ class AmpleBatches:
 
     Args:
         gating: Stops a forward that takes a path through the model that was not measured.
-
-    Attributes:
-        chooser: The chooser for these batches. It shares the verdicts on splitting with the chooser of tight batches.
-            Its verdicts on skipping are separate, since its forwards skip in more ways.
     """
 
-    def __init__(self, chooser: Chooser, gating: Gating, record: PlanRecord, waves: int) -> None:
-        self.chooser = chooser
+    def __init__(self, gating: Gating, record: PlanRecord, waves: int) -> None:
         self._gating = gating
         self._record = record
         self._waves = waves
 
-    def choose(
-        self, context: BatchContext, retry: Retry, plain: PlainBatch, memory: BatchMemory, limit: CheckLimit
-    ) -> BatchChoice:
-        """Plan a batch whose checks stay within ``limit``. Its forwards never wait, but must take a measured path."""
-        choice = self.chooser.choose(context, retry, limit)
+    def gated(self, choice: BatchChoice, plain: PlainBatch, memory: BatchMemory, *, may_stop: bool) -> BatchChoice:
+        """Record a batch's plan. Its forwards never wait, but if they ``may_stop``, must take a measured path."""
         count = len(choice.split.microbatches)
         profile = self._record.profile_of(plain.split, plain.fitting, 0, memory)
         no_gates = Interlock(((0,) * (self._waves - 1),) * profile.num_blocks)
         chains = [chain_of(profile, self._waves)] * count
-        watch = partial(self._gating.watch, GatedBatch(choice.split, plain.fitting, 0, chains, [no_gates] * count))
+        watch = partial(
+            self._gating.watch, GatedBatch(choice.split, plain.fitting, 0, chains, [no_gates] * count, may_stop)
+        )
         self._record.note(profile, no_gates, memory, max(plain.ample_bytes, profile.peak), count, is_timed=False)
-        return choice._replace(watch=watch, room=int(memory.room) + memory.resting.gradients)
+        return choice._replace(watch=watch)

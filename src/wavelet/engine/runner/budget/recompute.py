@@ -16,9 +16,8 @@ from torch.utils.checkpoint import checkpoint
 
 from wavelet._utils._torch.interception import is_in_checkpoint, without_modes
 from wavelet._utils.attributes import replaced_attributes
-from wavelet._utils.blame import delegate
 from wavelet.engine.runner.caches import caches_in, entries_of, map_caches, take_over, with_copies
-from wavelet.safety.state.snapshot import Snapshot
+from wavelet.model.snapshot import Snapshot
 
 _LISTS = (nn.Sequential, nn.ModuleList)
 
@@ -71,8 +70,8 @@ def _checkpointed(block: nn.Module, forward: Any, keeps_caches: bool, /, *args: 
     is_checkpointed = getattr(block, "gradient_checkpointing", False) and block.training
     # The user's own checkpoint would call the block again in the backward, when this wrapper has been removed.
     if (is_checkpointed and _is_transformers_layer(block)) or is_in_checkpoint():
-        return delegate(forward, *args, **kwargs)
-    with without_modes():  # the fast path would look at each tensor that the snapshot touches
+        return forward(*args, **kwargs)
+    with without_modes():  # they would look at each tensor that the snapshot touches
         as_called = Snapshot(block.named_modules())
     caches = caches_in((args, kwargs))
     earlier_entries = entries_of(caches)
@@ -85,10 +84,10 @@ def _checkpointed(block: nn.Module, forward: Any, keeps_caches: bool, /, *args: 
         inputs, named = with_copies((inputs, kwargs))
         if has_run:
             with as_called.rewound(unfreezes=True):  # so BatchNorm's statistics are not updated again
-                return delegate(forward, *inputs, **named)
+                return forward(*inputs, **named)
         has_run = True
         written.extend(caches_in((inputs, named)))
-        return delegate(forward, *inputs, **named)
+        return forward(*inputs, **named)
 
     result = checkpoint(run, *args, use_reentrant=False)
     originals = dict(zip(map(id, written), caches, strict=True))

@@ -16,7 +16,7 @@ from wavelet.engine.runner.budget.fitting import Fitting
 from wavelet.engine.runner.budget.resting import Resting
 from wavelet.engine.runner.budget.room import BatchMemory, Room
 from wavelet.engine.runner.model import Model
-from wavelet.optimizations.microbatches.split import Split
+from wavelet.microbatches.split import Split
 from wavelet.waves.memory.costs import one_wave_bytes, predict
 from wavelet.waves.memory.footprint import elements
 from wavelet.waves.memory.interlock import Interlock
@@ -48,7 +48,6 @@ class PlanRecord:
         self._accumulate = accumulate
         self._given_plan = given_plan
         self._baseline: int | None = None  # the process's other memory
-        self._compiled_bytes = 0  # the part of it that is reserved for code which torch compiles for each shape
         self.plan = given_plan
 
     def measure_baseline(self, resting: Resting) -> None:
@@ -62,16 +61,6 @@ class PlanRecord:
             for part in parts_of(parameter):
                 _read_pages(part)
         self._baseline = max(0, resident_bytes() - resting.parameters - resting.buffers) + _ALLOWANCE
-
-    def reserve_compiled_code(self, num_bytes: int) -> None:
-        """Make the baseline cover so many bytes of the code that torch compiles for the shapes of products."""
-        growth = num_bytes - self._compiled_bytes
-        if growth <= 0 or not self._baseline:
-            return
-        self._compiled_bytes = num_bytes
-        self._baseline += growth
-        if self.plan is not None and self.plan is not self._given_plan:
-            self.plan = replace(self.plan, baseline_bytes=self.plan.baseline_bytes + growth)
 
     def profile_of(self, split: Split, fitting: Fitting, recomputed: int, memory: BatchMemory) -> Profile:
         """Return a profile with the maximum memory of the batch's microbatches at each block, and their mean time.
@@ -113,7 +102,7 @@ class PlanRecord:
 
         ``is_timed`` says whether the times in ``profile`` can predict a speed. Otherwise the plan's speed is 0.
         """
-        self._room.note_batch(most_held, count)
+        self._room.last_bytes = most_held
         one_wave = one_wave_bytes(profile)
         beside_activations = one_wave - profile.peak
         peak = most_held + beside_activations

@@ -15,7 +15,7 @@ from wavelet.engine.runner.model import Model
 from wavelet.exchange import Exchange
 
 _BUFFER_COPIES = 4
-"""The buffers themselves, and their copies to undo a failed batch, for a measurement and for a recomputation."""
+"""The buffers themselves, and their copies for a batch that is planned again, a measurement and a recomputation."""
 _LBFGS_VECTORS = 4
 """The vectors of L-BFGS besides its history: the direction, the last gradient, and the history's next pair."""
 

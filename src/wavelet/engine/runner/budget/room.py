@@ -1,7 +1,6 @@
 """How much of a budget is left for the activations of a batch.
 
-For example, a budget of 1,000 MB with 590 MB resting and a batch of 5 MB leaves 400 MB. If an allocation fails all the
-same, later batches have 200 MB.
+For example, a budget of 1,000 MB with 590 MB resting and a batch of 5 MB leaves 400 MB.
 """
 
 from __future__ import annotations
@@ -31,32 +30,26 @@ class BatchMemory(NamedTuple):
 
     Args:
         batch: The bytes of the batch's own tensors, including their copies in microbatches.
-        allowed: The bytes for activations. It is infinite if the budget is a ratio, which depends on the microbatches.
-        room: The bytes for activations to plan with. It equals ``allowed`` until an allocation has failed.
+        room: The bytes for activations. It is infinite if the budget is a ratio, which depends on the microbatches.
     """
 
     resting: Resting
     batch: int
-    allowed: float
     room: float
 
 
 class Room:
-    """The memory for activations under an engine's budget or given plan. It shrinks when an allocation fails.
+    """The memory for activations under an engine's budget or given plan.
 
     Attributes:
         last_bytes: The bytes of activations that the last batch was allowed to hold.
-        min_count: The minimum number of microbatches, which is 1 until an allocation has failed.
     """
 
     def __init__(self, model: Model, budget: Budget | None, given_plan: Plan | None) -> None:
         self._model = model
         self._budget = budget
         self._given_plan = given_plan
-        self._cap = math.inf
-        self._last_count = 1
         self.last_bytes = 0
-        self.min_count = 1
 
     def for_batch(self, context: BatchContext, resting: Resting) -> BatchMemory:
         """Return the memory that is available to a batch."""
@@ -70,38 +63,18 @@ class Room:
             allowed = self._budget.bytes - resting.total - batch_bytes - SMALL_BYTES
         else:
             allowed = math.inf
-        return BatchMemory(resting, batch_bytes, allowed, room=self.capped(allowed))
+        return BatchMemory(resting, batch_bytes, allowed)
 
     def allowed(self, profile: Profile, memory: BatchMemory) -> float:
         """Return the bytes for activations. A budget that is a ratio is resolved with the microbatches' profile."""
         if self._budget is None:
-            return memory.allowed
+            return memory.room
         one_wave = one_wave_bytes(profile)
         return self._budget.step_bytes(one_wave=one_wave, resting=memory.resting.total) - (one_wave - profile.peak)
 
-    def capped(self, allowed: float) -> float:
-        """Return ``allowed``, lowered to the cap that failed allocations have set."""
-        return min(self._cap, allowed)
-
-    def note_batch(self, most_held: int, count: int) -> None:
-        """Record that the last batch has ``count`` microbatches, and may hold ``most_held`` bytes."""
-        self.last_bytes = most_held
-        self._last_count = count
-
-    def shrink(self) -> None:
-        """An allocation has failed: plan with half of what the last batch was allowed to hold."""
-        if self.last_bytes:
-            self._cap = self.capped(self.last_bytes) / 2
-            self.min_count = 2 * self._last_count
-
     def state_dict(self) -> dict[str, Any]:
-        """Return the budget, and the limits that failed allocations have set."""
-        return {
-            "bytes": self._budget and self._budget.bytes,
-            "cap": self._cap,
-            "used": self.last_bytes,
-            "min_count": self.min_count,
-        }
+        """Return the budget, and what the last batch was allowed to hold."""
+        return {"bytes": self._budget and self._budget.bytes, "used": self.last_bytes}
 
     def resume(self, state: dict[str, Any]) -> bool:
         """Restore the result of `state_dict`, or return False if it was saved under a different budget.
@@ -115,7 +88,5 @@ class Room:
             logger.info("budget='auto' continues with the saved %s", at_least(saved_bytes))
         if saved_bytes != (self._budget and self._budget.bytes):
             return False
-        self._cap = state["cap"]
         self.last_bytes = state["used"]
-        self.min_count = state["min_count"]
         return True

@@ -11,18 +11,17 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from torch import nn
 
 from wavelet.batch.rows import Rows
 from wavelet.batch.shapes import fits, shapes_in
-from wavelet.decisions.faults import is_due_to_the_loss
-from wavelet.engine.runner.budget.meter import Meter
+from wavelet.engine.runner.budget.meter import MeasuredStep, Meter, may_be_due_to_samples
 from wavelet.engine.runner.inside.history import ModuleHistory
 from wavelet.engine.runner.inside.modules import InsideModules
-from wavelet.optimizations.skipping.fast_path import FastPath
+from wavelet.tape.forward import Switches
 from wavelet.waves.memory.footprint import Footprint, peak_of, single_block
 from wavelet.waves.memory.recorders import BlockBytes
 from wavelet.waves.memory.sizing import Search
@@ -45,7 +44,7 @@ class WholeBatch:
 
     Args:
         footprints, key: All measurements so far, and the prefix of this batch's keys among them.
-        rows, fast: The batch, and its fast path.
+        rows, switches: The batch, and the options of the tape.
         make_inside: A function that builds an `InsideModules`, given the bytes available for its microbatches.
         room: The bytes available for activations.
     """
@@ -55,7 +54,7 @@ class WholeBatch:
     key: str
     history: ModuleHistory
     rows: Rows
-    fast: FastPath | None
+    switches: Switches | None
     make_inside: Callable[[float], InsideModules]
     room: int
 
@@ -85,6 +84,18 @@ class WholeBatch:
         self._footprint(recomputed, is_inside=is_inside).measured.append((shapes, block_bytes))
         return block_bytes
 
+    def find_reads_of_padding(self) -> None:
+        """Stop all trimming if the loss depends on what the modules return at the padding, even without a gradient."""
+        if not self.history.has_unchecked_padding:
+            return
+        imitation = replace(self.make_inside(self.room), stand_in=lambda: None, may_stop=True)
+        usual, disturbed = (
+            self.meter.imitated_loss(self.rows.batch, replace(imitation, disturbs_padding=flag))
+            for flag in (False, True)
+        )
+        is_unread = usual is not None and disturbed is not None and usual.allclose(disturbed, equal_nan=True)
+        self.history.note_padding(is_read=not is_unread)
+
     def _footprint(self, recomputed: Sequence[nn.Module], *, is_inside: bool) -> Footprint:
         modules = self.history.checksum() if is_inside else False
         return self.footprints.setdefault(f"{self.key}/{len(recomputed)}/{modules}", Footprint())
@@ -103,7 +114,7 @@ class WholeBatch:
                 block_bytes = self._measure(self.rows.select(list(range(size))), recomputed, is_inside=is_inside)
                 search.note(size, peak_of(block_bytes))
             except Exception as error:  # a loss that needs whole batches may refuse this size
-                if not is_due_to_the_loss(error):
+                if not may_be_due_to_samples(error):
                     raise
         return int(search.extrapolated(total))
 
@@ -111,6 +122,6 @@ class WholeBatch:
         """Measure a batch. Repeat any measurement during which a check ran or a module was refused."""
         while True:
             inside = self.make_inside(self.room) if is_inside else None
-            block_bytes = self.meter.measure_whole(batch, recomputed, self.fast, inside)
+            block_bytes = self.meter.measure_whole(MeasuredStep(batch, recomputed, False, self.switches), inside)
             if block_bytes is not None:
                 return block_bytes

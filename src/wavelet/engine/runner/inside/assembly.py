@@ -23,8 +23,7 @@ import torch
 from torch import Tensor
 
 from wavelet._utils._torch.tensors import storage_id
-from wavelet.batch.rows import fields_of
-from wavelet.decisions.refusal import Code, Mismatch
+from wavelet.batch.rows import CannotSplit, fields_of
 from wavelet.engine.runner.caches import take_over
 from wavelet.engine.runner.inside.calls import (
     NOTHING,
@@ -56,12 +55,17 @@ class Placement(NamedTuple):
         dims_between = [slice(None)] * (self.axis - 1)
         return microbatch.rows, *dims_between, call.columns(microbatch, self.side)
 
+    def padding(self, call: ModuleCall, output: Tensor) -> Tensor:
+        """Return where the whole of an output with a trimmed axis is padding, in a shape that broadcasts to it."""
+        padding = call.sides[self.side].padding(call.fields).to(output.device)
+        return padding.view([len(padding), *(-1 if axis == self.axis else 1 for axis in range(1, output.dim()))])
+
 
 def learn_placements(call: ModuleCall, whole: ModuleResult, parts: Sequence[ModuleResult]) -> dict[int, Placement]:
-    """Return the placement of each per-sample output, by its leaf index. Raise `Mismatch` if an output has none."""
+    """Return the placement of each per-sample output, by its leaf index. Raise `CannotSplit` if an output has none."""
     leaves_of_parts = [leaves_of(part.result) for part in parts]
     if any(len(leaves) != len(leaves_of(whole.result)) for leaves in leaves_of_parts):
-        raise Mismatch(Code.OUTPUT, "its result has another structure for fewer samples")
+        raise CannotSplit("its result has another structure for fewer samples")
     placements = {}
     for index, output in whole.made().items():
         shapes = [getattr(leaves[index], "shape", None) for leaves in leaves_of_parts]
@@ -72,7 +76,7 @@ def learn_placements(call: ModuleCall, whole: ModuleResult, parts: Sequence[Modu
         if placement is not None:
             placements[index] = placement
         else:
-            raise Mismatch(Code.OUTPUT, "its result cannot be put together from microbatches")
+            raise CannotSplit("its result cannot be put together from microbatches")
     return placements
 
 
@@ -91,7 +95,7 @@ def _placement_of(
 
 
 class Assembly:
-    """Puts the results of microbatches together. Its methods raise `Mismatch` if they do not fit.
+    """Puts the results of microbatches together. Its methods raise `CannotSplit` if they do not fit.
 
     Args:
         call: The module's call on the whole batch, with its arguments and their padding.
@@ -128,7 +132,7 @@ class Assembly:
             self._drop_caches(run, leaves)
             self._allocate(run, leaves, originals)
         if paths != self._paths or len(leaves) != len(self.leaves):
-            raise Mismatch(Code.COUPLES_SAMPLES, "its result has another structure for other samples")
+            raise CannotSplit("its result has another structure for other samples")
         for index, (part, whole) in enumerate(zip(leaves, self.leaves, strict=True)):
             if index in self._placements and index in self.made:
                 self._write(self._placements[index], run.piece, part, whole)
@@ -136,7 +140,7 @@ class Assembly:
                 continue
             is_same_object = originals.get(id(part), part) is whole
             if not (is_same_object or is_cache(part) or is_same_output(part, whole, 0)):
-                raise Mismatch(Code.OUTPUT, "it returns a value for the whole batch, such as a loss")
+                raise CannotSplit("it returns a value for the whole batch, such as a loss")
 
     def result(self, args: Any, kwargs: Any) -> Any:
         """Return the whole result, and leave in the caller's arguments what the module would have left there."""
@@ -201,11 +205,11 @@ class Assembly:
             shape[axis] = microbatch.widths[placement.side]
         # The assignment below would silently broadcast or cast.
         if not isinstance(part, Tensor) or list(part.shape) != shape or part.dtype != whole.dtype:
-            raise Mismatch(Code.OUTPUT, "its result has other shapes than in the check")
+            raise CannotSplit("its result has other shapes than in the check")
         is_trimmed = axis and shape[axis] < whole.size(axis)
         if is_trimmed and math.prod(shape):
-            # Fill the trimmed positions with a real token, as skipping does. With zeros, a loss that reads them through
-            # ``x ** 2`` would have no gradient there, and go unnoticed.
+            # Fill the trimmed positions with a real token. With zeros, a loss that reads them through ``x ** 2``
+            # would have no gradient there, and go unnoticed.
             real_position = -1 if self._call.sides[placement.side].left else 0
             whole[microbatch.rows] = part.narrow(axis, real_position, 1)
         whole[index] = part
@@ -215,5 +219,5 @@ def _argument_leaves(run: ModuleResult, call: ModuleCall) -> list[Any]:
     """Return the leaves of a microbatch's arguments, at the indexes that they have in the call."""
     leaves = leaves_of(run.arguments)
     if len(leaves) != len(leaves_of(call.arguments)):  # a dict that the module has filled shifts those indexes
-        raise Mismatch(Code.WRITES_IN_PLACE, "it changes its arguments")
+        raise CannotSplit("it changes its arguments")
     return leaves

@@ -25,11 +25,9 @@ import torch
 from torch import Tensor, nn
 
 from wavelet._utils._torch.tensors import version_of
-from wavelet._utils.blame import delegate
 from wavelet.batch.padding import Side
-from wavelet.batch.rows import fields_of
+from wavelet.batch.rows import CannotSplit, fields_of
 from wavelet.batch.shapes import Shapes
-from wavelet.decisions.refusal import Code, Refused
 from wavelet.devices import map_tensors
 from wavelet.engine.runner.caches import entries_of, with_copies
 from wavelet.model.outputs import is_cache
@@ -118,16 +116,16 @@ class ModuleCall:
 
     @classmethod
     def of(cls, module: nn.Module, forward: Callable[..., Any], args: Any, kwargs: Any) -> ModuleCall:
-        """Describe a call whose first tensor has a row per sample. Raise `Refused` if an argument cannot be split."""
+        """Describe a call whose first tensor has a row per sample. Raise `CannotSplit` for an unknown argument."""
         # The containers are copied, since the caller may change its own before the backward repeats the call.
         arguments = with_copies(rebuilt((args, kwargs), lambda leaf: leaf))
         tensors = _distinct_tensors(arguments)
         size = next((len(tensor) for tensor in tensors.values() if tensor.dim()), 0)
         for leaf in leaves_of(arguments):
             if not _is_understood(leaf):
-                raise Refused(Code.UNKNOWN_SAMPLES, f"it takes a {type(leaf).__name__}, which cannot be split")
+                raise CannotSplit(f"it takes a {type(leaf).__name__}, which cannot be split")
         if size > _PAIR and any(len(items) == size for items in _lists_in(listed((args, kwargs)))):
-            raise Refused(Code.UNKNOWN_SAMPLES, "it takes a list that may have an entry for each sample")
+            raise CannotSplit("it takes a list that may have an entry for each sample")
         with_rows = [name for name, tensor in tensors.items() if tensor.shape[:1] == (size,)]
         lengths = torch.ones(size, 1, dtype=torch.long, device="cpu")
         return cls(module, forward, arguments, tensors, size, with_rows, (), lengths)
@@ -159,16 +157,6 @@ class ModuleCall:
         given |= {name: leaf_like(tensor) for name, tensor in self.tensors.items() if name not in given}
         arguments = self._arguments_with(given)
         return replace(untrimmed, arguments=arguments, tensors=given, size=len(rows), lengths=self.lengths[rows])
-
-    def with_fields(self, fields: Mapping[str, Tensor]) -> ModuleCall:
-        """Return the call with other values for the tensors that have rows, which may have other widths.
-
-        ``fields`` holds the new values, under the same paths as in ``tensors``.
-        """
-        given = {
-            name: field.detach().requires_grad_(self.tensors[name].requires_grad) for name, field in fields.items()
-        }
-        return replace(self, arguments=self._arguments_with(given), tensors=self.tensors | given)
 
     def piece(self, rows: list[int]) -> ModuleMicrobatch:
         """Return the microbatch of some samples. On each side it is as wide as its longest sample."""
@@ -212,18 +200,18 @@ class ModuleCall:
         }
 
     def run(self, microbatch: ModuleMicrobatch, given: Mapping[str, Tensor]) -> ModuleResult:
-        """Call the module with the ``given`` tensors substituted. Raise `Refused` if it changes its arguments."""
+        """Call the module with the ``given`` tensors substituted. Raise `CannotSplit` if it changes its arguments."""
         given = {**self.tensors, **given}
         arguments = with_copies(self._arguments_with(given))
         leaves_before = list(map(leaves_of, listed(arguments)))
         versions_before = list(map(version_of, given.values()))
-        result = delegate(self.forward, *arguments[0], **arguments[1])
+        result = self.forward(*arguments[0], **arguments[1])
         has_changed_container = any(
             _is_changed(argument, leaves, result)
             for argument, leaves in zip(listed(arguments), leaves_before, strict=True)
         )
         if has_changed_container or versions_before != list(map(version_of, given.values())):
-            raise Refused(Code.WRITES_IN_PLACE, "it changes its arguments")
+            raise CannotSplit("it changes its arguments")
         return ModuleResult(microbatch, given, arguments, result)
 
     def _arguments_with(self, given: Mapping[str, Tensor]) -> Any:

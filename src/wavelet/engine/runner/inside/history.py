@@ -4,92 +4,56 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
-from typing import Annotated, Any
+from dataclasses import dataclass, field
+from typing import Any
 
 from wavelet.batch.cost import Cost
-from wavelet.decisions.refusal import Feature, Refusal, refusal_from_state, refusal_to_state
-from wavelet.decisions.stored import NAMES, Key, StoredRecord, arguments_of
-from wavelet.engine.runner.inside.independence import Finding, SampleBytes
-from wavelet.safety.checks.history import CheckSchedule
+from wavelet.engine.runner.inside.checking import CallFinding, SampleBytes
 from wavelet.waves.memory.footprint import Footprint
-
-_WIDER = 2
-"""A call is checked again if its samples are over this many times as large as in any checked call."""
-
-
-@dataclass
-class CallVerdict(StoredRecord):
-    """What is known about one kind of call of one module.
-
-    Args:
-        checks: The schedule that says when the next check is due.
-        cost: The cost that the first check measured. It is kept, so that later checks do not change the microbatches.
-        checked_operators: The kinds of autograd node that the checks have seen.
-        width: The most elements per sample in a checked call, or 0 before the first check.
-        finding: The result of the last check. It is not saved, since repeating the check gives the same decision.
-        run_operators: The kinds of autograd node in the real microbatches, including skipping's. They are not saved.
-    """
-
-    checks: CheckSchedule = field(default_factory=CheckSchedule)
-    cost: Annotated[Cost | None, Key("cost", arguments_of(Cost))] = None
-    checked_operators: Annotated[set[str], Key("operators", NAMES)] = field(default_factory=set)
-    width: Annotated[int, Key("largest")] = 0
-    finding: Finding | None = None
-    run_operators: set[str] | None = None
-
-    def is_due(self, width: int) -> bool:
-        """Whether a call with ``width`` elements per sample needs a check."""
-        return self.checks.is_due or 0 < _WIDER * self.width < width
-
-    def note_finding(self, finding: Finding) -> None:
-        """Keep what a check has found."""
-        self.cost = self.cost or finding.cost
-        self.finding = replace(finding, cost=self.cost)
-
-    def note_pass(self, width: int) -> None:
-        """Count the last check as passed. This is for real calls, and not for those of a memory measurement."""
-        assert self.finding is not None
-        self.checks.postpone()
-        self.checks.note_pass(self.checks.num_batches)
-        self.checked_operators |= self.finding.operators
-        self.width = max(self.width, width)
-
-    def note_operators(self, operators: set[str]) -> bool:
-        """Record the kinds of autograd node in a call, and return whether any is new. In the first call, none is."""
-        earlier = operators if self.run_operators is None else self.run_operators
-        self.run_operators = earlier | operators
-        return not operators <= earlier
 
 
 @dataclass
 class ModuleHistory:
-    """Which modules run as microbatches, and how.
+    """Which modules run as microbatches, and how. A *call* is one kind of call of one module.
 
     Args:
         refused: The reason why a module cannot run as microbatches, by the module's name.
-        untrimmed: The names of the modules whose outputs the loss reads at the padding.
+        is_padding_read: Whether the loss reads what the modules return at the padding; None until that is known.
         samples: The memory of one sample in each module that has passed a check.
-        footprints, verdicts: The memory measurements and the results of checks, for each module and kind of call.
+        footprints: The memory measurements of each call.
+        costs: The cost that each call's first check measured, so that later checks do not change the microbatches.
+        findings: The result of each call's last check. It is not saved, since another check gives the same decision.
+        checked: The calls that were checked with their real arguments, and not only with a measurement's.
     """
 
-    refused: dict[str, Refusal] = field(default_factory=dict)
-    untrimmed: list[str] = field(default_factory=list)
+    refused: dict[str, str] = field(default_factory=dict)
+    is_padding_read: bool | None = None
     samples: dict[str, SampleBytes] = field(default_factory=dict)
     footprints: dict[str, Footprint] = field(default_factory=dict)
-    verdicts: dict[str, CallVerdict] = field(default_factory=dict)
+    costs: dict[str, Cost] = field(default_factory=dict)
+    findings: dict[str, CallFinding] = field(default_factory=dict)
+    checked: set[str] = field(default_factory=set)
 
     def __post_init__(self) -> None:
         self._confirmed = dict(self.refused)
+
+    @property
+    def has_unchecked_padding(self) -> bool:
+        """Whether a module's outputs would be trimmed, and it is not known yet whether the loss reads their padding."""
+        placements = (placement for finding in self.findings.values() for placement in finding.placements.values())
+        return self.is_padding_read is None and any(placement.axis for placement in placements)
+
+    def note_padding(self, *, is_read: bool) -> None:
+        """Record whether the loss reads the padding. If it does, no module's padding is trimmed."""
+        self.is_padding_read = is_read
 
     def used(self) -> dict[str, SampleBytes]:
         """Return the `samples` of the modules that run as microbatches."""
         return {name: sample for name, sample in self.samples.items() if name not in self.refused}
 
-    def refuse(self, refusals: Mapping[str, Refusal]) -> None:
+    def refuse(self, reasons: Mapping[str, str]) -> None:
         """Stop running these modules as microbatches, so that their children are tried instead."""
-        for name, refusal in refusals.items():
-            self.refused[name] = refusal.of(Feature.INSIDE)
+        self.refused |= reasons
 
     def confirm(self) -> None:
         """Keep the refusals so far, since a batch has run with them."""
@@ -106,20 +70,20 @@ class ModuleHistory:
     def state_dict(self) -> dict[str, Any]:
         """Return the history as plain values, without the refusals that are not confirmed."""
         return {
-            "refused": {name: refusal_to_state(refusal) for name, refusal in self._confirmed.items()},
-            "untrimmed": list(self.untrimmed),
-            "samples": {name: (sample.activations, sample.outputs) for name, sample in self.samples.items()},
+            "refused": dict(self._confirmed),
+            "is_padding_read": self.is_padding_read,
+            "samples": {name: tuple(sample) for name, sample in self.samples.items()},
             "footprints": {key: footprint.state_dict() for key, footprint in self.footprints.items()},
-            "verdicts": {key: verdict.state_dict() for key, verdict in self.verdicts.items()},
+            "costs": {key: tuple(cost) for key, cost in self.costs.items()},
         }
 
     @classmethod
     def from_state(cls, state: dict[str, Any]) -> ModuleHistory:
         """Restore what `state_dict` returned."""
         return cls(
-            refused={name: refusal_from_state(stored) for name, stored in state["refused"].items()},
-            untrimmed=list(state["untrimmed"]),
+            refused=dict(state["refused"]),
+            is_padding_read=state["is_padding_read"],
             samples={name: SampleBytes(*stored) for name, stored in state["samples"].items()},
             footprints={key: Footprint.from_state(stored) for key, stored in state["footprints"].items()},
-            verdicts={key: CallVerdict.from_state(stored) for key, stored in state["verdicts"].items()},
+            costs={key: Cost(*stored) for key, stored in state["costs"].items()},
         )

@@ -4,7 +4,7 @@
    children are tried in turn.
 2. A call that can be split runs its microbatches without keeping activations, and returns their assembled outputs. In
    the backward they run again, each with its rows of the outputs' gradient.
-3. A module that fails in a real attempt is refused, and the batch is planned again.
+3. A module that fails in a real forward is refused, and the batch is planned again.
 4. All of this is local to a rank, and happens while FSDP has the weights gathered.
 
 For example, a contrastive loss calls ``model.encoder`` on 256 texts, and compares all embeddings in a matrix of shape
@@ -14,44 +14,37 @@ For example, a contrastive loss calls ``model.encoder`` on 256 texts, and compar
 from __future__ import annotations
 
 import threading
-import time
-from collections.abc import Callable, Iterator, Sequence, Set
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial, wraps
 from statistics import fmean
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 import torch
 from torch import Tensor, nn
 
-from wavelet._utils._torch.interception import current_mode, is_out_of_reach, not_intercepting, saved_tensor_hooks
+from wavelet._utils._torch.ambient import is_in_function
+from wavelet._utils._torch.interception import saved_tensor_hooks
 from wavelet._utils._torch.replays import REPLAYS, noticing_replays
 from wavelet._utils._torch.tensors import version_of
 from wavelet._utils.attributes import replaced_attributes
-from wavelet._utils.blame import delegate
-from wavelet._utils.text.warnings import ScheduleWarning, warn
-from wavelet.batch.layouts import Layout
-from wavelet.batch.padding import Side, find_sides
-from wavelet.decisions.faults import fault_report, is_own_fault, raises_faults
-from wavelet.decisions.refusal import Code, Feature, Refusal, Refused, refusal_for
+from wavelet._utils.phases import Phase
+from wavelet._utils.text.warnings import BudgetWarning, warn
+from wavelet.batch.padding import find_sides
+from wavelet.batch.rows import CannotSplit
 from wavelet.devices import Device
 from wavelet.engine.runner.caches import caches_in
-from wavelet.engine.runner.features.interface import AttemptFeature, Rerun
-from wavelet.engine.runner.features.rewritten import fast_path_among
-from wavelet.engine.runner.inside import independence
+from wavelet.engine.runner.inside import checking
 from wavelet.engine.runner.inside.assembly import Assembly
 from wavelet.engine.runner.inside.calls import ModuleCall
-from wavelet.engine.runner.inside.history import CallVerdict, ModuleHistory
-from wavelet.engine.runner.inside.independence import Finding
+from wavelet.engine.runner.inside.checking import CallFinding
+from wavelet.engine.runner.inside.history import ModuleHistory
 from wavelet.engine.runner.inside.passes import Forwards, Passes, Recomputed
 from wavelet.engine.runner.inside.sizes import Sizes
 from wavelet.engine.runner.model import Model
-from wavelet.optimizations.microbatches.retry import may_be_due_to_splitting
-from wavelet.optimizations.microbatches.split import SplitRequest
-from wavelet.optimizations.skipping.fast_path import FastPath
-from wavelet.safety.state.module_changes import ModuleChanges
+from wavelet.microbatches.rehearsal import RehearsalClock
+from wavelet.microbatches.split import SplitRequest
 from wavelet.waves import schedules
 from wavelet.waves.executor import Executor
 from wavelet.waves.memory.footprint import Footprint
@@ -59,6 +52,10 @@ from wavelet.waves.schedules import Schedule
 
 _IMITATED_ROWS = 2
 """The samples that a memory measurement runs, and whose outputs it repeats. With one, all rows would be equal."""
+
+
+class PlanAgain(BaseException):
+    """Stops a forward whose plan no longer holds. The user's exception handlers must not catch it."""
 
 
 class _FirstPass(NamedTuple):
@@ -70,64 +67,51 @@ class _FirstPass(NamedTuple):
 
 
 @dataclass
-class InsideModules(AttemptFeature):
-    """One attempt at a batch with microbatches inside the model. A copy made by ``dataclasses.replace`` starts anew.
+class InsideModules:
+    """One run of a batch with microbatches inside the model. A copy made by ``dataclasses.replace`` starts anew.
 
     Args:
-        model, device, executor, timeout: The engine's model and device, the executor of the second passes, and the
-            timeout in seconds.
-        history: The record of which modules run as microbatches. The attempt adds to it.
+        executor: The executor of the second passes.
+        clock, timeout: The engine's clock of checks and measurements, and its timeout in seconds.
+        history: The record of which modules run as microbatches. The run adds to it.
         request: The settings for splitting each call.
         room: The bytes available for the activations of a module.
-        is_lenient: Whether the attempt must run to its end after a failure, since other ranks wait for it.
         keeps_caches: Whether the loss is known to read key-value caches, which microbatches drop.
+        may_stop: Whether a failure may raise `PlanAgain`. Otherwise other ranks wait, and the module runs whole.
         stand_in: A callback that runs in place of the microbatches when only the memory outside them is measured. The
-            outputs then repeat a few rows. It is None in a real attempt.
+            outputs then repeat a few rows. It is None in a real run.
+        disturbs_padding: Whether those placeholders get other values at the padding, to show if the loss reads them.
 
     Attributes:
-        failure: The reason why the batch must be planned again, or None.
-        fault_report: The report of a fault in Wavelet's own code, after which a lenient attempt had to go on.
         ran: The module's name and the schedule of the second pass, for each call that ran as microbatches.
-        is_trimmed: Whether any call has trimmed padding.
-        kept_shares: The share of each call's tokens that trimming has left.
-        num_checks, seconds: The number of checks that have run, and the time that checks and measurements took.
+        has_learned: Whether a check has run or a module was refused, so that a measurement must be made again.
     """
-
-    name = Feature.INSIDE
-    is_verified = False
-    splits = True
-    omits_padding = True
 
     model: Model
     device: Device
     executor: Executor
+    clock: RehearsalClock
     timeout: float
     history: ModuleHistory
     request: SplitRequest
     room: float
-    is_lenient: bool = False
     keeps_caches: bool = False
+    may_stop: bool = False
     stand_in: Callable[[], None] | None = None
+    disturbs_padding: bool = False
 
     def __post_init__(self) -> None:
-        self.failure: Refusal | None = None
-        self.fault_report = ""
         self.ran: list[tuple[str, Schedule]] = []
-        self.is_trimmed = False
-        self.kept_shares: list[float] = []
-        self.num_checks = 0
-        self.seconds = 0.0
-        self._fast: FastPath | None = None
+        self.has_learned = False
+        self._kept_shares: list[float] = []  # the share of each call's tokens that trimming has left
         # The module name, tensor and version of each output that shares memory in the plain loop.
         self._aliased: list[tuple[str, Tensor, int]] = []
         self._loss_context: tuple[int, Any] | None = None  # the loss's thread and saved-tensor hooks, while it runs
         self._is_in_call = False
 
     @contextmanager
-    def forward(self, batch: Any, features: Sequence[AttemptFeature]) -> Iterator[None]:
-        """Intercept the modules that may be split during one call of the loss, given all the attempt's ``features``."""
-        fast = fast_path_among(features)
-        self._fast = fast if fast is not None and fast.skips else None
+    def forward(self) -> Iterator[None]:
+        """Intercept the modules that may be split during one call of the loss."""
         with ExitStack() as stack:
             for name, module in self.model.module.named_modules():
                 if name not in self.history.refused and _may_be_worth_splitting(module):
@@ -138,51 +122,18 @@ class InsideModules(AttemptFeature):
             stack.enter_context(noticing_replays(self._refuse_all))
             yield
             for name in {name for name, output, version in self._aliased if version_of(output) != version}:
-                self._fail(name, Refusal(Code.WRITES_IN_PLACE, "the loss writes to an output that shares its memory"))
-        if not self.is_lenient:
-            self.verify()
+                self._fail_late(name, "the loss writes to an output that shares its memory")
 
-    def verify(self) -> None:
-        """Raise `Refused` if a module has failed, even if the loss function has caught the first exception."""
-        if self.failure:
-            raise Refused(*self.failure)
-
-    def added_operators(self) -> Set[str]:
-        return {f"{Recomputed.__name__}Backward"}
-
-    def noted_failure(self) -> Refusal | None:
-        return self.failure
-
-    def for_rerun(self, rerun: Rerun) -> InsideModules:
-        return replace(self, history=deepcopy(self.history) if rerun.is_made_up else self.history)
-
-    def unchecked_parts(self) -> list[Feature]:
-        return []
-
-    def may_have_caused(self, error: Exception) -> bool:
-        """Accept only refusals and Wavelet's faults, since the user's errors in a microbatch have become refusals."""
-        return isinstance(error, Refused) or is_own_fault(error)
-
-    def conclude(self, schedule: Schedule, elements: int) -> Schedule:
-        """Add the modules' microbatches to ``schedule``. The batch's number of tensor ``elements`` is not needed."""
-        schedule = replace(schedule, trimmed=schedule.trimmed or self.is_trimmed, kept=fmean(self.kept_shares or [1.0]))
-        if not self.ran:
-            return schedule
+    def schedule(self) -> Schedule:
+        """Return the order in which the modules' microbatches have run."""
         order = schedules.inside_modules(self.ran, torch.get_num_threads(), sharded=self.model.is_sharded)
-        return replace(
-            schedule,
-            name=order.name,
-            microbatches=order.microbatches,
-            waves=order.waves,
-            actions=order.actions,
-            reason=f"{schedule.reason}; the budget needs microbatches inside {self.describe()}",
-        )
+        kept = fmean(self._kept_shares)
+        return replace(order, trimmed=kept < 1, kept=kept)
 
     def describe(self) -> str:
         """Name the modules that have run as microbatches."""
         first, *others = dict.fromkeys(name for name, _ in self.ran)
-        described = repr(first) if first else "the model"
-        return f"{described} and {len(others)} more" if others else described
+        return f"{_described(first)} and {len(others)} more" if others else _described(first)
 
     def _end_forward(self) -> None:
         self._loss_context = None
@@ -191,117 +142,62 @@ class InsideModules(AttemptFeature):
     def _offer(self, name: str, module: nn.Module, forward: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Replace a module's forward: run it as microbatches if that is possible, and otherwise unchanged."""
         # Code under other saved-tensor hooks, such as a checkpointed block, may be run again without this wrapper.
-        is_in_loss = self._loss_context == (threading.get_ident(), saved_tensor_hooks()) and not is_out_of_reach()
-        if not is_in_loss or self._is_in_call or name in self.history.refused or self.failure:
-            return delegate(forward, *args, **kwargs)
+        is_in_loss = self._loss_context == (threading.get_ident(), saved_tensor_hooks()) and not is_in_function()
+        if not is_in_loss or self._is_in_call or name in self.history.refused:
+            return forward(*args, **kwargs)
         self._is_in_call = True
         try:
             assembly = self._in_microbatches(name, module, forward, args, kwargs)
             if assembly is not None:
                 return assembly.result(args, kwargs)
-        except Exception as error:
-            if not self._is_due_to_module(error):
-                raise
-            self._fail(name, refusal_for(error, "a microbatch"))
+        except CannotSplit as error:
+            self._fail(name, str(error))
         finally:
             self._is_in_call = False
-        return delegate(forward, *args, **kwargs)
-
-    def _is_due_to_module(self, error: Exception) -> bool:
-        """Whether running the module on the whole batch may avoid an error."""
-        if isinstance(error, Refused):
-            return error.refusal.feature in (Feature.SPLIT, Feature.TRIM)
-        if self.is_lenient and is_own_fault(error) and not raises_faults():
-            self.fault_report = fault_report(error)
-            return True
-        return may_be_due_to_splitting(error)
+        return forward(*args, **kwargs)
 
     def _in_microbatches(self, name: str, module: nn.Module, forward: Any, args: Any, kwargs: Any) -> Assembly | None:
         """Run a call's first pass and return its outputs; None if it has too few samples."""
-        if refusal := independence.obstacle(module):
-            raise Refused(*refusal)
-        mode = current_mode()
-        arguments, layout_of = ((args, kwargs), lambda _: None) if mode is None else mode.hand_over((args, kwargs))
-        with not_intercepting():
-            call = ModuleCall.of(module, forward, *arguments)
-            if call.size < 2:
-                return None
-            key, call, finding = self._checked(name, call)
-            layouts = _layouts_of(call, layout_of)
-            real = {argument: layout.real.view(layout.grid) for argument, layout in layouts.items()}
-            forwards = Forwards(call, finding, self.device, self._fast, real)
-            first = self._first_pass(name, key, forwards) if self.stand_in is None else self._imitate(forwards)
-            assembly = first.assembly
-            if self.keeps_caches and caches_in((call.arguments, assembly.leaves)):
-                raise Refused(Code.READS_CACHE, "the loss reads its key-value cache")
-            self._attach(name, call, first)
+        checking.require_splittable(module)
+        call = ModuleCall.of(module, forward, args, kwargs)
+        if call.size < 2:
+            return None
+        key, call, finding = self._checked(name, call)
+        forwards = Forwards(call, finding, self.device)
+        first = self._first_pass(key, forwards) if self.stand_in is None else self._imitate(forwards)
+        if self.keeps_caches and caches_in((call.arguments, first.assembly.leaves)):
+            raise CannotSplit("the loss reads its key-value cache")
+        self._attach(name, call, first)
+        return first.assembly
 
-        if layouts:  # the operators after the module go on skipping the same tokens
-            layout = next(iter(layouts.values()))
-            for index in assembly.made:
-                if assembly.leaves[index].shape[:-1] == layout.grid:
-                    mode.adopt(assembly.leaves[index], layout)
-        return assembly
-
-    def _checked(self, name: str, call: ModuleCall, *, again: bool = False) -> tuple[str, ModuleCall, Finding]:
+    def _checked(self, name: str, call: ModuleCall) -> tuple[str, ModuleCall, CallFinding]:
         """Check a call if that is due. Return its key, the call prepared for splitting, and the check's finding."""
-        may_trim = self.request.trim and name not in self.history.untrimmed
+        history = self.history
+        may_trim = self.request.trims and not history.is_padding_read
         sides = find_sides(call.fields, self.request.padding_ids) if may_trim else []
-        key = f"{name}/{call.kind()}/{[(*side.fills, side.left) for side in sides]}/{self._fast is not None}"
-        verdict = self.history.verdicts.setdefault(key, CallVerdict())
+        key = f"{name}/{call.kind()}/{[(*side.fills, side.left) for side in sides]}"
         is_real = self.stand_in is None  # a measurement's activations, and its sharded weights, are made up
-        width = sum(tensor[0].numel() for tensor in call.fields.values())
-        if again or verdict.finding is None or (is_real and verdict.is_due(width)):
-            self._check(name, call, sides, verdict)
+        if key not in history.findings or (is_real and key not in history.checked):
+            self.has_learned = True
+            with self.clock.timing(Phase.CHECKING):
+                found = checking.check(call, sides, self.device, self.room)
+            history.findings[key] = replace(found, cost=history.costs.setdefault(key, found.cost))
+            history.samples.setdefault(name, found.sample)
             if is_real:
-                verdict.note_pass(width)
-        if is_real and not again:
-            verdict.checks.count_batch()
-        finding = verdict.finding
-        assert finding is not None
+                history.checked.add(key)
+        finding = history.findings[key]
+        if is_real and history.has_unchecked_padding:  # no measurement has trimmed this call
+            history.note_padding(is_read=True)
+            return self._checked(name, call)
         return key, replace(call, with_rows=finding.with_rows).trimming(sides if finding.trims else ()), finding
 
-    def _check(self, name: str, call: ModuleCall, sides: Sequence[Side], verdict: CallVerdict) -> None:
-        started = time.perf_counter()
-        self.num_checks += 1
-        try:
-            finding = independence.check(call, sides, self.device, self.room, self._fast)
-        except Refused as error:
-            if verdict.checks.passed_at is not None and error.refusal.code is Code.COUPLES_SAMPLES:
-                _warn_of_withdrawal(name, error.refusal)
-            raise
-        finally:
-            self.seconds += time.perf_counter() - started
-        verdict.note_finding(finding)
-        self.history.samples.setdefault(name, finding.sample)
-
-    def _first_pass(self, name: str, key: str, forwards: Forwards) -> _FirstPass:
-        """Choose the microbatches of a call, run them, and verify that they did what the checked samples did."""
-        call = forwards.call
+    def _first_pass(self, key: str, forwards: Forwards) -> _FirstPass:
+        """Choose the microbatches of a call, and run them."""
         footprint = self.history.footprints.setdefault(key, Footprint())
-        started = time.perf_counter()
-        num_measured = len(footprint.measured)
-        microbatches, waves = Sizes(forwards, footprint, self.room, self.timeout).choose(self.request)
-        if len(footprint.measured) > num_measured:
-            self.seconds += time.perf_counter() - started
-
-        state = ModuleChanges(call.module)
+        microbatches, waves = Sizes(forwards, footprint, self.room, self.clock, self.timeout).choose(self.request)
         passes = Passes(forwards)
         assembly = passes.first(microbatches)
-        if changed := state.changed():
-            state.restore()
-            raise Refused(Code.CHANGES_STATE, f"its forward changes {changed!r}")
-
-        verdict = self.history.verdicts[key]
-        operators = passes.operators - (self._fast.added_operators if self._fast else set())
-        has_new_operators = verdict.note_operators(passes.operators)
-        if has_new_operators or not operators <= verdict.checked_operators:
-            self._checked(name, ModuleCall.of(call.module, call.forward, *call.arguments), again=True)
-        if unseen := operators - verdict.checked_operators:
-            text = f"some of its samples make it use {min(unseen)}, which the checked ones do not"
-            raise Refused(Code.LOSS_CHANGED, text)
-        self.is_trimmed |= bool(call.sides)
-        self.kept_shares.append(call.kept_share(microbatches))
+        self._kept_shares.append(forwards.call.kept_share(microbatches))
         return _FirstPass(passes, assembly, schedules.recomputation(len(microbatches), torch.get_num_threads(), waves))
 
     def _imitate(self, forwards: Forwards) -> _FirstPass:
@@ -311,9 +207,11 @@ class InsideModules(AttemptFeature):
         shortest = call.piece(call.lengths.sum(1).argsort(stable=True)[:_IMITATED_ROWS].tolist())
         assembly = passes.first([shortest])
         for index in assembly.made.keys() & forwards.finding.placements.keys():
-            output = assembly.leaves[index]
+            output, placement = assembly.leaves[index], forwards.finding.placements[index]
             in_turn = torch.arange(call.size, device=output.device) % _IMITATED_ROWS
             torch.index_select(output[shortest.rows], 0, in_turn, out=output)
+            if self.disturbs_padding and placement.axis:
+                output.masked_fill_(placement.padding(call, output), 1)
         assert self.stand_in is not None
         self.stand_in()
         return _FirstPass(passes, assembly, schedules.serial(1, 1))
@@ -336,69 +234,58 @@ class InsideModules(AttemptFeature):
     def _second_pass(self, name: str, number: int, passes: Passes, indexes: list[int], gradients: Sequence[Any]) -> Any:
         """Run the backward of the call with this ``number``, given the gradients of the outputs at ``indexes``."""
         by_index = {index: gradient for index, gradient in zip(indexes, gradients, strict=True) if gradient is not None}
+        if self._loss_context is not None or torch.is_grad_enabled():  # the second pass would add to .grad too early
+            self._fail_late(name, "the loss takes gradients through it")
         try:
-            # The second pass would add to .grad too early.
-            if self._loss_context is not None or torch.is_grad_enabled():
-                raise Refused(Code.OWN_BACKWARD, "the loss takes gradients through it")
-            if self.stand_in is None and not self.failure:
-                _, schedule = self.ran[number]
-                input_gradients, obstacle = passes.second(by_index, self.executor, schedule)
-                if obstacle is not None:
-                    self.ran[number] = name, schedules.serial(schedule.microbatches, torch.get_num_threads())
-                return input_gradients
-        except Refused as error:
-            if error.refusal.feature is Feature.PLAN:
-                raise
-            self._fail(name, error.refusal)
-        zeros = passes.zeros()  # for a measurement, or for an attempt that has failed and must go on
-        if self.stand_in is not None:
-            self.stand_in()
-        return zeros
+            passes.require_same_arguments()
+            if self.stand_in is not None:
+                zeros = passes.zeros()
+                self.stand_in()
+                return zeros
+            _, schedule = self.ran[number]
+            input_gradients, obstacle = passes.second(by_index, self.executor, schedule)
+        except CannotSplit as error:
+            self._fail_late(name, str(error))
+        if obstacle:
+            self.ran[number] = name, schedules.serial(schedule.microbatches, torch.get_num_threads())
+        return input_gradients
 
     def _refuse_all(self) -> None:
         """Refuse all modules when the loss replays its dropout masks, since microbatches draw different ones."""
         names = [name for name, _ in self.model.module.named_modules() if name not in self.history.refused]
-        if names:
-            refusal = Refusal(Code.RANDOM_NUMBERS, REPLAYS)
-            self.history.refuse(dict.fromkeys(names, refusal))
-            self._fail(self.ran[0][0] if self.ran else names[0], refusal)
+        if names and not self._is_in_call:
+            self.history.refuse(dict.fromkeys(names, REPLAYS))
+            (self._fail_late if self.ran else self._fail)(self.ran[0][0] if self.ran else names[0], REPLAYS)
 
-    def _fail(self, name: str, refusal: Refusal) -> None:
-        """Give up a module's microbatches, or only their trimming, and fail the attempt."""
-        if refusal.feature is Feature.TRIM:
-            self.history.untrimmed.append(name)
-        else:
-            self.history.refuse({name: refusal})
+    def _fail(self, name: str, reason: str) -> None:
+        """Refuse a module before the loss has got its outputs."""
+        self.history.refuse({name: reason})
         # A measurement can go on without splitting this module, unless it has already split an earlier call of it.
         if self.stand_in is not None and name not in dict(self.ran):
             return
-        text = f"in {name or 'the model'!r}, {refusal.text}"
-        self.failure = self.failure or Refusal(refusal.code, text, Feature.PLAN)
-        if not self.is_lenient:
-            raise Refused(*self.failure) from None
+        self.has_learned = True
+        if self.may_stop:
+            raise PlanAgain
+        warn(f"this batch may exceed the budget: {_described(name)} runs whole, because {reason}.", BudgetWarning)
+
+    def _fail_late(self, name: str, reason: str) -> NoReturn:
+        """Refuse a module whose outputs the loss has used. A backward cannot be stopped without losing gradients."""
+        self.history.refuse({name: reason})
+        self.history.confirm()
+        self.has_learned = True
+        if self.stand_in is not None or (self.may_stop and self._loss_context is not None):
+            raise PlanAgain
+        raise RuntimeError(
+            f"the budget has run {_described(name)} as microbatches, which cannot give this batch's gradient, because "
+            f"{reason}. Raise the budget, or pass microbatches=1 to recompute blocks instead."
+        )
+
+
+def _described(name: str) -> str:
+    return repr(name) if name else "the model"
 
 
 def _may_be_worth_splitting(module: nn.Module) -> bool:
     """Whether a module has children and a forward. A single layer keeps only its input and output anyway."""
     has_forward = type(module).forward is not nn.Module.forward
     return has_forward and next(module.children(), None) is not None
-
-
-def _layouts_of(call: ModuleCall, layout_of: Callable[[Any], Layout | None]) -> dict[str, Layout]:
-    """Return the layouts of the arguments that are activations of tokens. Trimmed calls find their own."""
-    layouts = {}
-    for name in () if call.sides else call.with_rows:
-        tensor = call.tensors[name]
-        layout = layout_of(tensor)
-        if layout is not None and tensor.shape[:-1] == layout.grid:
-            layouts[name] = layout
-    return layouts
-
-
-def _warn_of_withdrawal(name: str, refusal: Refusal) -> None:
-    warn(
-        f"microbatches inside {name or 'the model'!r} passed an earlier check but fail now, because {refusal.text}. "
-        "Gradients since that check may differ from the plain loop's. To keep batches whole from the start, pass "
-        "microbatches=1.",
-        ScheduleWarning,
-    )

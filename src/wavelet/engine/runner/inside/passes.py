@@ -15,30 +15,26 @@ each repeated microbatch takes its (16, 16).
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, field
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
 from typing import Any, NamedTuple, NoReturn
 
 import torch
 from torch import Tensor
 
-from wavelet._utils._torch.autograd import next_node_number
-from wavelet._utils._torch.interception import without_modes
+from wavelet._utils._torch.autograd import next_node_number, node_number
 from wavelet._utils._torch.tensors import version_of
-from wavelet.decisions.refusal import Code, Feature, Refusal, Refused
+from wavelet.batch.rows import CannotSplit
 from wavelet.devices import Device
 from wavelet.devices.device import RandomState
 from wavelet.engine.runner.inside.assembly import Assembly
-from wavelet.engine.runner.inside.calls import ModuleCall, ModuleMicrobatch, ModuleResult, leaf_like, leaves_of, rebuilt
-from wavelet.engine.runner.inside.independence import EARLIER_GRAPH, Finding
+from wavelet.engine.runner.inside.calls import ModuleCall, ModuleMicrobatch, ModuleResult, leaf_like, leaves_of
+from wavelet.engine.runner.inside.checking import CallFinding
+from wavelet.microbatches.independence import project_rows
 from wavelet.model.graph import Graph
-from wavelet.optimizations.microbatches.leaks import READS_PADDING
-from wavelet.optimizations.skipping.deferred import computed
-from wavelet.optimizations.skipping.fast_path import FastPath
-from wavelet.safety.checks.history import operators_of
-from wavelet.safety.checks.probe import reaches_back
-from wavelet.safety.checks.projection import projected
-from wavelet.safety.state.snapshot import Snapshot
+from wavelet.model.snapshot import Snapshot
+from wavelet.tape.forward import here
+from wavelet.tape.mode import inside
 from wavelet.waves.executor import Executor, Forwarded, Work
 from wavelet.waves.progress_events import Watcher
 from wavelet.waves.schedules import Schedule
@@ -52,23 +48,20 @@ _MAX_DIFFERENCE = 0.02
 
 @dataclass
 class Forwards:
-    """Runs microbatches of one call, each time under the grad mode and autocast with which the loss made that call.
+    """Runs microbatches of one call, each time under the grad mode, the autocast and the kernels of that call.
 
     Args:
         call, finding: The module call, and the result of its independence check.
-        fast: The batch's fast path if it skips tokens, or None.
-        real: A mask of the real tokens for each argument that holds per-token activations.
     """
 
     call: ModuleCall
-    finding: Finding
+    finding: CallFinding
     device: Device
-    fast: FastPath | None = None
-    real: Mapping[str, Tensor] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         device_type = self.device.device.type
         self._autocast = device_type, torch.get_autocast_dtype(device_type), torch.is_autocast_enabled(device_type)
+        self._forward_pass = here.forward
         self.has_gradients = torch.is_grad_enabled()
 
     def shared(self) -> dict[str, Tensor]:
@@ -76,30 +69,14 @@ class Forwards:
         call = self.call
         return {name: leaf_like(tensor) for name, tensor in call.tensors.items() if name not in call.with_rows}
 
-    def run(
-        self, microbatch: ModuleMicrobatch, shared: Mapping[str, Tensor], *, measuring: bool = False
-    ) -> ModuleResult:
-        """Run a microbatch's forward. With ``measuring``, no token is skipped."""
+    def run(self, microbatch: ModuleMicrobatch, shared: Mapping[str, Tensor]) -> ModuleResult:
+        """Run a microbatch's forward."""
         given = self.call.select(microbatch)
-        skipping: AbstractContextManager[None] = nullcontext()
-        if self.fast is not None:
-            activations = [(given[name], real[microbatch.rows]) for name, real in self.real.items()]
-            skipping = self.fast.microbatch(given, activations, measuring=measuring)
         # Autocast's cache would give the graphs of several microbatches the same nodes.
         autocast = torch.autocast(*self._autocast, cache_enabled=False)
-        with torch.set_grad_enabled(self.has_gradients), autocast, skipping:
-            run = self.call.run(microbatch, {**given, **shared})
-            with without_modes():
-                return run if self.fast is None else _with_computed_result(run)
-
-
-def _with_computed_result(run: ModuleResult) -> ModuleResult:
-    """Compute the outputs that skipping has deferred."""
-    result = rebuilt(run.result, computed)
-    if type(result) is not dict:
-        return run._replace(result=result)
-    run.result.update(result)  # in place, since the dict may be an argument, which is recognized by its identity
-    return run
+        kernels = inside(self._forward_pass, is_idle=self._forward_pass is None, may_pack=False)
+        with torch.set_grad_enabled(self.has_gradients), autocast, kernels:
+            return self.call.run(microbatch, {**given, **shared})
 
 
 class _FirstRun(NamedTuple):
@@ -118,11 +95,10 @@ class _FirstRun(NamedTuple):
 
 
 class Passes:
-    """Runs both passes of one module call. Its methods raise `Refused` if the batch must be repeated in another way.
+    """Runs both passes of one module call. Its methods raise `CannotSplit` if the module must run whole.
 
     Attributes:
         trained: The weights that the microbatches' graphs reach, by their ids. These are all leaves but the arguments.
-        operators: The kinds of autograd node in the microbatches' graphs.
     """
 
     def __init__(self, forwards: Forwards) -> None:
@@ -133,7 +109,6 @@ class Passes:
         self._as_called = Snapshot(self._call.module.named_modules())
         self._first_runs: list[_FirstRun] = []
         self.trained: dict[int, Tensor] = {}
-        self.operators: set[str] = set()
 
     def first(self, microbatches: Sequence[ModuleMicrobatch]) -> Assembly:
         """Run each forward as in training, but drop what it saves for a backward."""
@@ -148,9 +123,8 @@ class Passes:
                 assembly.add(run)
             outputs = _outputs_with_gradients(run)
             graph = Graph(*outputs.values())
-            if reaches_back(graph, first_node):
-                raise Refused(*EARLIER_GRAPH)
-            self.operators |= operators_of(graph)
+            if any(node_number(node) < first_node for node in graph.nodes):
+                raise CannotSplit("it uses a tensor with a gradient that is none of its arguments")
             trained = _trained_leaves(graph, run)
             self.trained |= trained
             summaries = {index: _summary(output) for index, output in outputs.items()}
@@ -158,16 +132,17 @@ class Passes:
             del run, outputs, graph  # they would stay alive during the next forward
         return assembly
 
-    def second(
-        self, gradients: Mapping[int, Tensor], executor: Executor, schedule: Schedule
-    ) -> tuple[Any, Refusal | None]:
+    def require_same_arguments(self) -> None:
+        """Raise `CannotSplit` if the second pass would not get the arguments of the first."""
+        if self._versions != list(map(version_of, self._call.tensors.values())):
+            raise CannotSplit("the loss changes its arguments after the call")
+
+    def second(self, gradients: Mapping[int, Tensor], executor: Executor, schedule: Schedule) -> tuple[Any, str]:
         """Recompute each microbatch and run its backward, given the outputs' gradients. This adds to ``.grad``.
 
         Returns:
-            The gradients of the call's tensors, and the reason why ``schedule`` fell back to one wave, or None.
+            The gradients of the call's tensors, and the reason why ``schedule`` fell back to one wave, if any.
         """
-        if self._versions != list(map(version_of, self._call.tensors.values())):
-            raise Refused(Code.WRITES_IN_PLACE, "the loss changes its arguments after the call")
         for index, gradient in gradients.items():
             self._require_no_padding(index, gradient)
         # A weight that the loss has frozen since the call is no leaf of the new graphs.
@@ -192,7 +167,7 @@ class Passes:
         return [torch.zeros_like(tensor) if tensor.requires_grad else None for tensor in self._call.tensors.values()]
 
     def _require_no_padding(self, index: int, gradient: Tensor) -> None:
-        """Raise `Refused` if an output's gradient is nonzero where no microbatch has computed that output."""
+        """Raise `CannotSplit` if an output's gradient is nonzero where no microbatch has computed that output."""
         placement = self._placements.get(index)
         if placement is None or not placement.axis:
             return
@@ -200,7 +175,7 @@ class Passes:
             gradient[placement.of(self._call, run.microbatch)].count_nonzero() for run in self._first_runs
         )
         if num_covered != gradient.count_nonzero() and gradient.sum().isfinite():  # an overflow reaches everything
-            raise Refused(Code.READS_PADDING, READS_PADDING, Feature.TRIM)
+            raise CannotSplit("the loss has begun to read its outputs at the padding, which trim=False keeps")
 
 
 class _Recomputation(Work):
@@ -224,14 +199,15 @@ class _Recomputation(Work):
             name: torch.zeros_like(tensor) for name, tensor in call.fields.items() if call.tensors[name].requires_grad
         }
 
-    def forward(self, index: int, turns: Turns) -> Forwarded:
+    def forward(self, index: int, turns: Turns, guard: AbstractContextManager[Any]) -> Forwarded:
         first_run = self._first_runs[index]
         microbatch = first_run.microbatch
         first_run.random.restore(replays_dropout=True)
-        run = self._forwards.run(microbatch, self.shared)
+        with guard:
+            run = self._forwards.run(microbatch, self.shared)
         outputs = _outputs_with_gradients(run)
         if not self._repeats(first_run, run, outputs):
-            raise Refused(Code.DIFFERENT_RESULT, "its forward gives another result when it is repeated")
+            raise CannotSplit("its forward gives another result when it is repeated")
         gradients = self._gradients_of(outputs, microbatch, is_first=index == 0)
         if not gradients:
             return Forwarded(None, None, Watcher())
@@ -307,7 +283,7 @@ def _trained_leaves(graph: Graph, run: ModuleResult) -> dict[int, Tensor]:
 def _summary(output: Tensor) -> Tensor:
     """Return a small projection of an output, by which a recomputation is compared without keeping that output."""
     output = output.detach()
-    summary = projected(output.flatten(0, -2) if output.dim() > 2 else output)
+    summary = project_rows(output)
     return summary.nan_to_num(0, 0, 0)  # an overflow in both passes is no difference between them
 
 
@@ -318,7 +294,7 @@ def _is_close(summary: Tensor, expected: Tensor, tolerance: float) -> bool:
 
 def _refuse_to_unpack(_: None) -> NoReturn:
     """Refuse a backward through the first pass, which only a tensor that the module has stored somewhere can cause."""
-    raise Refused(Code.HIDDEN_CODE, "the loss uses an activation that no module has returned")
+    raise CannotSplit("the loss uses an activation that no module has returned")
 
 
 class Recomputed(torch.autograd.Function):

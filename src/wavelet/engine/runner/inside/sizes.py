@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 import torch
 
+from wavelet._utils.phases import Phase
 from wavelet.batch import cost
-from wavelet.decisions.refusal import Code, Refused
-from wavelet.devices.gradients import give_gradients, take_gradients
+from wavelet.batch.rows import CannotSplit
 from wavelet.engine.runner.inside.calls import ModuleMicrobatch
-from wavelet.engine.runner.inside.independence import sample_bytes
+from wavelet.engine.runner.inside.checking import sample_bytes
 from wavelet.engine.runner.inside.passes import Forwards, weighted_sum
+from wavelet.microbatches.rehearsal import Rehearsal, RehearsalClock
+from wavelet.microbatches.split import SplitRequest
 from wavelet.model.graph import Graph
-from wavelet.optimizations.microbatches.split import SplitRequest
-from wavelet.safety.state.rehearsal import rehearsal
 from wavelet.waves.backward import Accumulation, Backward
 from wavelet.waves.executor import without_autocast
 from wavelet.waves.memory.footprint import Footprint, single_block
@@ -38,10 +37,11 @@ class Sizes:
     forwards: Forwards
     footprint: Footprint
     room: float
+    clock: RehearsalClock
     timeout: float
 
     def choose(self, request: SplitRequest) -> tuple[list[ModuleMicrobatch], int]:
-        """Return the microbatches, and the number of waves. Raises `Refused` if one sample does not fit."""
+        """Return the microbatches, and the number of waves. Raises `CannotSplit` if one sample does not fit."""
         call = self.forwards.call
         lengths = call.lengths.numpy()
         longest = [int(lengths.sum(1).argmax())]
@@ -50,7 +50,7 @@ class Sizes:
             if activation_bytes <= self.room:  # otherwise the measurement itself would break the budget
                 self._measure(longest, exactly=True)
             if self._peak(longest) > self.room:
-                raise Refused(Code.OVER_BUDGET, "one of its samples does not fit")
+                raise CannotSplit("one of its samples does not fit")
         can_overlap = request.overlaps and self.forwards.has_gradients
         waves = 2 if can_overlap and 2 * self._peak(longest) <= self.room else 1
 
@@ -61,22 +61,14 @@ class Sizes:
             microbatches += cut_evenly(group, 1, limit, bound=self._peak, tightened=tightened)
         largest = max(map(tightened, microbatches))  # a single sample cannot be cut, and so may not be measured yet
         if largest > self.room:
-            raise Refused(Code.OVER_BUDGET, "one of its samples does not fit")
+            raise CannotSplit("one of its samples does not fit")
         waves = min(waves, len(microbatches), int(self.room // largest))
         return [call.piece(sorted(samples)) for samples in cost.largest_first(lengths, microbatches)], waves
 
     def _preferred_groups(self, request: SplitRequest, waves: int) -> list[list[int]]:
         """Group the samples as if memory were free. The longest come first, among the groups and in each."""
-        call_cost = self.forwards.finding.cost
         lengths = self.forwards.call.lengths.numpy()
-        if request.count:
-            groups = cost.group(lengths, request.count, 1)
-        else:
-            call_cost = call_cost.computed_in(request.arithmetic, with_kernel=True)
-            max_count = max(2, call_cost.max_microbatches(lengths.sum(), request.threads))
-            skips = self.forwards.fast is not None
-            overhead = call_cost.overhead(request.threads, skips=skips) if call_cost.per_element else 0
-            groups = cost.best_groups(lengths, max_count, 1, overhead, overlaps=waves > 1).groups
+        groups = replace(request, overlaps=waves > 1, min_count=1).group(lengths, self.forwards.finding.cost, 1)
         groups = [sorted(group, key=lambda row: -lengths[row].sum()) for group in groups]
         return sorted(groups, key=lambda group: -lengths[group[0]].sum())
 
@@ -105,31 +97,28 @@ class Sizes:
         shapes = call.shapes(microbatch)
         if self.footprint.knows(shapes, exactly=exactly):
             return False
-        with rehearsal(call.module, device, watches=False), ExitStack() as cleanup:
+        with self.clock.timing(Phase.MEASURING), Rehearsal(call.module, device) as rehearsal:
             for parameter in call.module.parameters():  # allocate the gradients first, as they are resting memory
                 parameter.grad = torch.zeros_like(parameter) if parameter.requires_grad else None
             with record_heap(device.device) as heap:
-                num_nodes = self._run(microbatch, cleanup)
+                num_nodes = self._run(microbatch, rehearsal)
         peak = max(mark.peak for mark in heap.marks) + NODE_BYTES * num_nodes
         self.footprint.measured.append((shapes, single_block(peak)))
         device.give_back()  # the profiler's records would stay resident
         return True
 
-    def _run(self, microbatch: ModuleMicrobatch, cleanup: ExitStack) -> int:
+    def _run(self, microbatch: ModuleMicrobatch, rehearsal: Rehearsal) -> int:
         """Run a forward and a backward, and return the number of autograd nodes."""
-        run = self.forwards.run(microbatch, self.forwards.shared(), measuring=True)
+        run = self.forwards.run(microbatch, self.forwards.shared())
         outputs = [output for output in run.made().values() if output.grad_fn is not None]
         if not outputs:
             return 0
         loss = weighted_sum(outputs, list(map(torch.ones_like, outputs)))
         graph = Graph(loss)
-        # The rehearsal restores the gradients of the module's parameters, but not of other weights that it uses.
-        covered_ids = set(map(id, (*self.forwards.call.module.parameters(), *run.given.values())))
-        other_weights = [leaf for leaf in graph.leaves.values() if id(leaf) not in covered_ids]
-        cleanup.callback(give_gradients, other_weights, take_gradients(other_weights))
+        rehearsal.shield(graph.leaves.values())  # the module may use weights that are not its own
         del run, outputs  # a real backward does not hold them either
         accumulation = Accumulation(Turns(self.timeout))
-        cleanup.callback(accumulation.release)
+        rehearsal.callback(accumulation.release)
         with without_autocast(loss.device):
             Backward(loss, graph, accumulation, ordered=False, direct=True).run()
         return len(graph.nodes)

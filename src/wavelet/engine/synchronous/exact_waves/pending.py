@@ -28,7 +28,6 @@ from wavelet.engine.common.fork import quiet_before_fork
 from wavelet.engine.common.guarded import Guard
 from wavelet.engine.synchronous.exact_waves.partial_step import PartialStep
 from wavelet.exchange.transport.transfer import Transfer
-from wavelet.safety.state.drains import draining
 
 
 class _Part(NamedTuple):
@@ -115,16 +114,15 @@ class DeferredUpdate:
         with self._locked():
             if not is_needed():
                 return
-            with draining():
-                try:
-                    while is_needed():
-                        self._apply_next_part()
-                except Exception as error:
-                    self._give_up(error)
-                    raise
-                finally:
-                    if not self._parts:
-                        self._lookups.close()
+            try:
+                while is_needed():
+                    self._apply_next_part()
+            except Exception as error:
+                self._give_up(error)
+                raise
+            finally:
+                if not self._parts:
+                    self._lookups.close()
 
     def _apply_next_part(self) -> None:
         part = self._parts[0]

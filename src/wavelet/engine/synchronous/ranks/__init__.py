@@ -1,5 +1,5 @@
 """Connects the default driver to an exchange, to DDP or to FSDP2.
 
-It sends the gradients of its batches, and lets the ranks vote where each forward communicates.
+It sends the gradients of its batches, and keeps the ranks in step where each forward communicates.
 Read `rank_sync.py` first.
 """

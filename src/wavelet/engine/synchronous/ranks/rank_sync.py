@@ -18,8 +18,7 @@ from wavelet.devices.gradients import Gradients, give_gradients, multiply_, take
 from wavelet.engine.common.options import Options
 from wavelet.engine.optimizers import Numbers, changed_entries, read_hyper_parameters
 from wavelet.engine.runner.model import Model
-from wavelet.engine.runner.ranks.correction import add_gradients
-from wavelet.engine.runner.ranks.peers import Peers
+from wavelet.engine.runner.peers import Peers
 from wavelet.exchange import Count, Exchange, ExchangeRuntime, Setting, Share
 from wavelet.exchange.sync.rows import embeddings_of
 from wavelet.waves.turns import Turns
@@ -34,9 +33,6 @@ class RankSync(ExchangeRuntime):
 
     Every update belongs to the last wave, as it does in saved states.
 
-    Args:
-        corrects: Whether a rank may send a correction for a gradient that it has sent and then found wrong.
-
     Attributes:
         pending: What is left of the last update, if updates may overlap the next forward.
     """
@@ -45,9 +41,7 @@ class RankSync(ExchangeRuntime):
     offers_counts = True
     pending: DeferredUpdate | None = None
 
-    def __init__(
-        self, exchange: Exchange, model: Model, optimizer: Optimizer, options: Options, waves: int, *, corrects: bool
-    ) -> None:
+    def __init__(self, exchange: Exchange, model: Model, optimizer: Optimizer, options: Options, waves: int) -> None:
         self._exchange = exchange
         self._model = model
         self._optimizer = optimizer
@@ -60,9 +54,6 @@ class RankSync(ExchangeRuntime):
         self._num_groups = len(optimizer.param_groups)
         self._listener: Callable[[int], None] | None = None
         self._complete: Callable[[Iterable[Tensor]], None] | None = None  # only during the last backward
-        self._sent_indexes: set[int] = set()  # the parameters whose gradients the exchange has taken in this update
-        self._correction: Gradients | None = None
-
         self._inverse_scale = 1.0
         self._share = Share()
         self._num_batches = 0
@@ -73,7 +64,6 @@ class RankSync(ExchangeRuntime):
         self.buffers = model.buffers.values()
         self.weights = [list(model.parameters) for _ in range(waves)]
         self.num_parts = options.settings.accumulate
-        self.offers_corrections = corrects
 
         self.remember_weights()
         exchange.attach(Setting.of(self))
@@ -90,7 +80,7 @@ class RankSync(ExchangeRuntime):
             self._listener = None
 
     def peers(self, batch: Any, on_begin: Callable[[], None] | None, *, sends: bool) -> ExchangePeers:
-        """Return the hooks through which the attempts at one batch communicate."""
+        """Return the hooks through which one batch communicates."""
         return ExchangePeers(self, batch, on_begin, sends=sends)
 
     @property
@@ -120,10 +110,6 @@ class RankSync(ExchangeRuntime):
     def count_batches(self, num_batches: int) -> None:
         """Set the number of batches that have run, which other ranks are told if they wait for this one."""
         self._num_batches = num_batches
-
-    def send_embeddings_whole(self) -> None:
-        """Send embedding gradients densely, as earlier releases did. Sending rows changes the order of the sums."""
-        self._embeddings = []
 
     def check(self) -> None:
         """Raise the error if another rank has failed."""
@@ -192,30 +178,17 @@ class RankSync(ExchangeRuntime):
         finally:
             self._complete = None
 
-    def correct(self, correction: Gradients) -> None:
-        """Add a correction to this rank's gradient. For gradients that were already sent, `finish` sends it."""
-        sent = self._sent_indexes
-        unsent_part = [None if index in sent else gradient for index, gradient in enumerate(correction)]
-        add_gradients(self._parameters, unsent_part)
-        if sent:
-            self._correction = [gradient if index in sent else None for index, gradient in enumerate(correction)]
-
     def finish(self) -> float:
         """Make ``.grad`` the unscaled sum over the ranks, and return what to divide it by."""
         total, divisor = self._exchange.finish(self._wave, take_gradients(self._parameters), self._share)
-        self._receive(total)
+        give_gradients(self._parameters, total)
         return divisor
 
     def reduce_scatter(self, exchange: AllReduceInHalves) -> tuple[ScatteredSum, float]:
         """Do the first half of `finish`. The tensors in ``.grad`` are complete only after the all-gather."""
         scattered, divisor = exchange.reduce_scatter(self._wave, take_gradients(self._parameters), self._share)
-        self._receive(scattered.gradients)
+        give_gradients(self._parameters, scattered.gradients)
         return scattered, divisor
-
-    def _receive(self, total: Gradients) -> None:
-        give_gradients(self._parameters, total)
-        self._sent_indexes = set()
-        self._correction = None
 
     @contextmanager
     def agreed_settings(self) -> Iterator[None]:
@@ -271,7 +244,7 @@ class RankSync(ExchangeRuntime):
         return self._wave
 
     def round_share(self, wave: int, number: int) -> Share | None:
-        # Under a budget nothing is sent before the backward has succeeded, so that it can be repeated.
+        # A budget has no room for the copies that sending during the backward makes beside the activations.
         return None if self._bounded else self._share
 
     def take_gradients(self, wave: int, indexes: Sequence[int]) -> Gradients:
@@ -279,7 +252,6 @@ class RankSync(ExchangeRuntime):
         assert self._complete is not None
         parameters = [self._parameters[index] for index in indexes]
         self._complete(parameters)
-        self._sent_indexes.update(indexes)
         return take_gradients(parameters)
 
     def release_sum(self, wave: int) -> None:
@@ -316,9 +288,6 @@ class RankSync(ExchangeRuntime):
     def embedding_indexes(self) -> Sequence[int]:
         return self._embeddings
 
-    def pending_correction(self) -> Gradients | None:
-        return self._correction if self.offers_corrections else None
-
     def _wait_for_total(self, batch_count: Count) -> int:
         """Wait until it is known how many batches all ranks give to an update, and return that."""
         self.wait_until(self._num_batches, lambda: batch_count.known)
@@ -346,10 +315,8 @@ class ExchangePeers(Peers):
         self._ranks = ranks
         self._batch = batch
         self._has_begun = False
-        self._has_reported_forward = False
         self._has_overlapped_update = False
-        self.sends = sends
-        self.can_correct = ranks.offers_corrections
+        self._sends = sends
 
     def begin(self) -> None:
         super().begin()
@@ -358,7 +325,7 @@ class ExchangePeers(Peers):
             self._ranks.before_forward()
 
     def on_complete(self) -> Callable[[Tensor], None] | None:
-        return self._ranks.on_complete if self.sends else None
+        return self._ranks.on_complete if self._sends else None
 
     @contextmanager
     def forward(self) -> Iterator[None]:
@@ -380,14 +347,8 @@ class ExchangePeers(Peers):
             )
 
     def after_forward(self) -> None:
-        if not self._has_reported_forward:  # a batch that is repeated counts once
-            self._has_reported_forward = True
-            self._ranks.after_forward(self._batch)
+        self._ranks.after_forward(self._batch)
 
     def last_backward(self, complete: Callable[[Iterable[Tensor]], None]) -> AbstractContextManager[Any]:
         self.after_forward()
-        return self._ranks.last_backward(complete) if self.sends else nullcontext()
-
-    def finish(self, correction: Gradients | None) -> None:
-        if correction is not None:
-            self._ranks.correct(correction)
+        return self._ranks.last_backward(complete) if self._sends else nullcontext()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -11,10 +11,11 @@ from torch import Tensor, nn
 from wavelet._utils.text.warnings import TrainingWarning, warn
 from wavelet.batch.rows import Rows
 from wavelet.devices.shards import local, spread
-from wavelet.engine.runner.attempts.shares import GradientRequest
 from wavelet.engine.runner.context import BatchContext
+from wavelet.engine.runner.shares import GradientRequest
 from wavelet.engine.synchronous.core import EngineCore
 from wavelet.exchange import Share
+from wavelet.exchange.counts import REPORTED
 
 
 @dataclass
@@ -101,6 +102,11 @@ class Accumulated:
         )
 
 
+def times(found: Sequence[tuple[Tensor, Tensor]], size: float) -> list[tuple[Tensor, Tensor]]:
+    """Scale gradients for a sum that the update will divide by ``size``, unless that is zero."""
+    return [(tensor, gradient if size in (0, 1) else gradient * size) for tensor, gradient in found]
+
+
 class BatchWeight:
     """Weighs a batch by its samples, its tokens, or the ``"weight"`` that its loss returns.
 
@@ -112,8 +118,6 @@ class BatchWeight:
     """
 
     def __init__(self, core: EngineCore, context: BatchContext, accumulated: Accumulated) -> None:
-        self._context = context
-        self._chooser = core.runner.chooser
         self._ranks = core.ranks
         self._sharding = core.sharding
         self._accumulated = accumulated
@@ -124,26 +128,35 @@ class BatchWeight:
         has_other_batches = context.accumulates or core.ranks is not None or core.sharding is not None
         if has_other_batches and not self._is_under_ddp and isinstance(context.rows, Rows):
             self._samples = context.rows.size
-        has_plain_bits = core.waves == context.tuning.microbatches == 1
-        may_count_tokens = not has_plain_bits and core.runner.released is None
+        has_plain_bits = (
+            core.waves == 1 and context.tuning.switches is None and not context.tuning.asks_for_microbatches
+        )
         # Whether the ranks are weighted by the counts that their losses divide by, such as tokens, and not by samples.
-        self._counts_tokens = may_count_tokens and not context.accumulates and self._samples is not None
+        self._counts_tokens = not has_plain_bits and not context.accumulates and self._samples is not None
         self.value: float | None = self._samples
 
-    def gradient_request(self, on_spoiled: Callable[[BaseException], None]) -> GradientRequest:
+    def gradient_request(
+        self, on_spoiled: Callable[[BaseException], None], found: Sequence[tuple[Tensor, Tensor]]
+    ) -> GradientRequest:
         """Return the request that scales the batch's gradient by its weight and by the loss scale.
 
         ``on_spoiled`` is called with any error that leaves a part of this batch's gradient in ``.grad`` for good.
+        ``found`` has the gradients that the user's loop has added for this update, which are no part of the mean.
         """
+
+        def scaled_like_sum() -> Iterable[tuple[Tensor, Tensor]]:
+            return times(found, self._accumulated.share(self.value).size)
+
         return GradientRequest(
             self._factor,
             estimate=self._scale * self._accumulated.relative(self._samples),
             scales_own=self._scale != 1 or self._accumulated.count > 0,
             counts_targets=self._counts_tokens,
             on_spoiled=on_spoiled,
+            found=scaled_like_sum,
         )
 
-    def counting_request(self) -> GradientRequest:
+    def counting_request(self, on_spoiled: Callable[[BaseException], None]) -> GradientRequest:
         """Return the request for an overlapping batch, which adds its weight to ``accumulated`` after its forward."""
 
         def factor(returned: float | None, targets: float | None) -> float:
@@ -151,7 +164,8 @@ class BatchWeight:
             self._accumulated.add(self.value)
             return settled
 
-        return GradientRequest(factor, estimate=self._scale * self._accumulated.relative(self._samples))
+        estimate = self._scale * self._accumulated.relative(self._samples)
+        return GradientRequest(factor, estimate, scales_own=True, on_spoiled=on_spoiled)
 
     def _factor(self, returned: float | None, targets: float | None) -> float:
         """Set the final weight, given any weight that the loss has ``returned``, and return the gradient's factor."""
@@ -162,10 +176,7 @@ class BatchWeight:
                 TrainingWarning,
             )
         weight = self._samples if returned is None or self._is_under_ddp else returned
-        counts = {}
-        if self._counts_tokens and returned is None:
-            counts = self._chooser.splits.counts(self._context, self._samples or 0, targets)
-
+        counts = {REPORTED: targets} if self._counts_tokens and returned is None and targets is not None else {}
         self.value = weight
         relative_to_ranks = 1.0
         if self._sharding is not None and weight is not None:  # FSDP takes the plain mean over the ranks

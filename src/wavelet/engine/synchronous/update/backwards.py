@@ -15,7 +15,7 @@ from wavelet._utils._torch.optimizers import add_step_listener, remove_step_list
 from wavelet.devices.gradients import has_gradients
 from wavelet.engine.common.step import Step
 from wavelet.engine.optimizers import members, optimizer_step
-from wavelet.engine.runner.attempts.shares import GradientRequest
+from wavelet.engine.runner.shares import GradientRequest
 from wavelet.engine.synchronous.core import EngineCore
 from wavelet.engine.synchronous.overlap.many import ManyBatches
 from wavelet.engine.synchronous.update.lost_gradients import LostGradients
@@ -37,22 +37,17 @@ class BackwardCalls:
         self._begin_update = begin_update
         self._follows_optimizer = False
 
-    def backward(self, batch: Any, scale: float | Tensor, num_overlapping: int, *, sync: bool) -> Step:
+    def backward(self, batch: Any, scale: float | Tensor, *, sync: bool) -> Step:
         """Add one batch's gradient to ``.grad``.
 
         Args:
             scale: The factor by which the gradient is multiplied.
-            num_overlapping: The number of batches of this update that could overlap each other if they stayed whole.
-                This call runs only one batch. The number serves to choose between whole batches and microbatches.
             sync: Whether the ranks reduce the gradient in this backward. False acts like DDP's ``no_sync``.
         """
         with self._core.call(), self._core.copying(batch), ExitStack() as stack:
             self._core.note_backward()
             accumulates = has_gradients(self._model.parameters)
-            # The user's loop may step after any batch, so each batch is treated as the last of its update.
-            context = self._core.context(
-                batch, is_last=True, accumulates=accumulates, sends=sync, overlap=num_overlapping
-            )
+            context = self._core.context(batch, accumulates=accumulates, sends=sync)
             request = self._request_for(scale)
             if not sync:
                 for wrapper in self._model.wrappers:
@@ -62,16 +57,16 @@ class BackwardCalls:
             shares = self._core.runner.run(context, request, peers)
             if self._ranks is not None and reduces:
                 self._core.updater.divide(self._ranks.finish())  # wait for the ranks' sum, and turn it into their mean
-            step = self._core.finished(shares, None, self._core.runner.schedule)  # no update, so no gradient norm
+            step = self._core.finished(shares, None)  # no update, so no gradient norm
         self._lost_gradients.note_backward(self._model.parameters, had_gradients=accumulates)
         return step
 
     def backward_many(self, batches: Sequence[Any], scales: Sequence[float | Tensor], *, sync: bool) -> list[Step]:
         """Add several batches' gradients to ``.grad``. Only the last batch may synchronize the ranks."""
 
-        def alone(index: int, num_overlapping: int) -> Step:
+        def alone(index: int) -> Step:
             is_last = index == len(batches) - 1
-            return self.backward(batches[index], scales[index], num_overlapping, sync=sync and is_last)
+            return self.backward(batches[index], scales[index], sync=sync and is_last)
 
         # If the last batch sends the gradient to the other ranks, it is left out of the batches that may overlap.
         last_sends = self._ranks is not None and sync and self._core.exchange.alike
@@ -85,10 +80,12 @@ class BackwardCalls:
         accumulates = has_gradients(self._model.parameters)
         requests = [self._request_for(scales[index]) for index in indexes]
         begin = partial(self._begin_backward, reduces=False)
-        results = self._many.overlap(self._many.contexts(batches, indexes), requests, begin)
-        steps = [self._core.finished(shares, None, schedule) for shares, schedule in results]
+        results, failure = self._many.overlap(self._many.contexts(batches, indexes), requests, begin)
+        steps = [self._core.finished(shares, None) for shares in results]
         if steps:
             self._lost_gradients.note_backward(self._model.parameters, had_gradients=accumulates)
+        if failure is not None:
+            raise failure
         return steps
 
     @cached_property

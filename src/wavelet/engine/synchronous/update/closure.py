@@ -10,8 +10,8 @@ from torch.optim import Optimizer
 
 from wavelet.devices.gradients import take_gradients
 from wavelet.engine.optimizers.optimizer_step import clip
-from wavelet.engine.runner.attempts.shares import Shares
 from wavelet.engine.runner.model import Model
+from wavelet.engine.runner.shares import Shares
 
 
 class Closure:

@@ -3,22 +3,23 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
 from torch import Tensor
 
 from wavelet._utils.text.warnings import TrainingWarning, warn
-from wavelet.devices.gradients import has_gradients, take_gradients
+from wavelet.devices.gradients import add_, has_gradients, take_gradients
 from wavelet.engine.common.runtime import Scheduling
 from wavelet.engine.common.step import Step
 from wavelet.engine.common.validation import check_all_optimized, needs_closure
 from wavelet.engine.optimizers import members
-from wavelet.engine.runner.attempts.shares import GradientRequest, Shares
+from wavelet.engine.runner.shares import GradientRequest, Shares
 from wavelet.engine.synchronous.core import EngineCore
 from wavelet.engine.synchronous.overlap.many import ManyBatches
-from wavelet.engine.synchronous.update.accumulated import Accumulated, BatchWeight
+from wavelet.engine.synchronous.update.accumulated import Accumulated, BatchWeight, times
 from wavelet.engine.synchronous.update.closure import Closure
 from wavelet.exchange import ExchangeError
 
@@ -44,13 +45,13 @@ class StepCalls:
         """Restore the accumulated gradients from an engine's state."""
         self.accumulated = Accumulated.from_state(state, self._model.parameters)
 
-    def step(self, batch: Any, num_overlapping: int = 1) -> Step:
-        """Run one batch, and update if it is the last. ``num_overlapping`` batches of its update may overlap."""
+    def step(self, batch: Any) -> Step:
+        """Run one batch, and update if it is the last."""
         with self._core.call(is_step=True), self._core.copying(batch):
-            self._look_for_mistakes_in_loop()
+            self._note_step()
             if self._needs_closure:
                 return self._step_with_closure(batch)
-            return self._accumulate(batch, num_overlapping)
+            return self._accumulate(batch)
 
     def step_many(self, batches: Sequence[Any]) -> list[Step]:
         """Run batches that may span several updates. Only batches of the same update overlap."""
@@ -63,7 +64,7 @@ class StepCalls:
                 update_batches,
                 len(update_batches) - last_sends,
                 partial(self._step_together, update_batches),
-                lambda index, count, batches=update_batches: self.step(batches[index], count),  # type: ignore[misc]
+                lambda index, batches=update_batches: self.step(batches[index]),  # type: ignore[misc]
             )
         return steps
 
@@ -71,11 +72,8 @@ class StepCalls:
         """Update with the leftover batches, join the updates of ranks that have more, and synchronize the ranks."""
         self._core.begin_exchange()
         while self._begin_remaining_update():
-            self.accumulated.give(self._model.parameters)
-            try:
-                self._update()
-            finally:
-                take_gradients(self._model.parameters)
+            with self._sum_in_grad() as found:
+                self._update_with(found)
             if self._core.overlapping is not None:
                 self._core.overlapping.pending.finish()
         if self._ranks is not None:
@@ -88,64 +86,79 @@ class StepCalls:
         self._ranks.begin(count, self.accumulated.pattern(self._model.parameters))
 
     def _step_together(self, batches: Sequence[Any], indexes: range) -> list[Step]:
-        self._look_for_mistakes_in_loop()
+        self._note_step()
         contexts = self._many.contexts(batches, indexes)
         planned = copy.copy(self.accumulated)  # a copy, since a batch is weighed before the earlier ones have succeeded
         weights = [BatchWeight(self._core, context, planned) for context in contexts]
+        requests = [weight.counting_request(self._discard_accumulated) for weight in weights]
         self._core.begin_exchange()
-        self.accumulated.give(self._model.parameters)
-        try:
-            results = self._many.overlap(contexts, [weight.counting_request() for weight in weights], None)
+        with self._sum_in_grad() as found:
+            results, failure = self._many.overlap(contexts, requests, None)
             for weight in weights[: len(results)]:
                 self.accumulated.add(weight.value)
-            norm = self._update() if self.accumulated.count == self._batches_per_update else None
-            return [
-                self._core.finished(shares, norm if number == len(results) else None, schedule)
-                for number, (shares, schedule) in enumerate(results, start=1)
-            ]
+            norm = self._update_with(found) if self.accumulated.count == self._batches_per_update else None
+            steps = [self._core.finished(shares, norm if shares is results[-1] else None) for shares in results]
+        if failure is not None:
+            raise failure
+        return steps
+
+    @contextmanager
+    def _sum_in_grad(self) -> Iterator[list[tuple[Tensor, Tensor]]]:
+        """Put the accumulated sum into ``.grad`` for a while, and yield what the user's loop has left there.
+
+        That goes back into ``.grad``, unless an update has taken it out of the list.
+        """
+        found = self._take_found()
+        self.accumulated.give(self._model.parameters)
+        try:
+            yield found
         finally:
             self.accumulated.take(self._model.parameters)
+            for parameter, gradient in found:
+                parameter.grad = gradient
 
-    def _look_for_mistakes_in_loop(self) -> None:
+    def _take_found(self) -> list[tuple[Tensor, Tensor]]:
+        parameters = self._model.parameters
+        if not has_gradients(parameters):
+            return []
+        pairs = zip(parameters, take_gradients(parameters), strict=True)
+        return [(parameter, gradient) for parameter, gradient in pairs if gradient is not None]
+
+    def _update_with(self, found: list[tuple[Tensor, Tensor]]) -> Tensor | None:
+        """Add the gradients of the user's loop to the sum, which no rank has sent yet, and update."""
+        for parameter, gradient in times(found, self.accumulated.size):
+            total = [parameter.grad]
+            add_(total, [gradient])
+            (parameter.grad,) = total
+        found.clear()
+        return self._update()
+
+    def _note_step(self) -> None:
         if not self._core.has_stepped:
             check_all_optimized(self._core.optimizer, self._model.module)
             self._core.note_step()
-        elif has_gradients(self._model.parameters):
-            warn(
-                "engine.step() found gradients in .grad and drops them. If a backward() and an optimizer.step() "
-                "are left in your loop, delete them; to add to .grad, call engine.backward().",
-                TrainingWarning,
-            )
 
-    def _accumulate(self, batch: Any, num_overlapping: int) -> Step:
+    def _accumulate(self, batch: Any) -> Step:
         """Add a batch to the update's sum, and make the update if the batch is its last."""
         accumulated = self.accumulated
         updates = accumulated.count + 1 == self._batches_per_update
-        accumulates = self._batches_per_update > 1
-        context = self._core.context(
-            batch, is_last=updates, accumulates=accumulates, sends=updates, overlap=num_overlapping
-        )
+        context = self._core.context(batch, accumulates=self._batches_per_update > 1, sends=updates)
         weight = BatchWeight(self._core, context, accumulated)
-        has_begun = False
 
         def begin() -> None:
-            nonlocal has_begun
-            has_begun = True
-            accumulated.give(self._model.parameters)
             if self._ranks is not None:
                 self._core.begin_exchange()
                 if updates:
                     self.begin_update(accumulated.count + 1)
 
-        try:
-            request = weight.gradient_request(on_spoiled=self._discard_accumulated)
+        with self._sum_in_grad() as found:
+            request = weight.gradient_request(self._discard_accumulated, found if updates else ())
             shares = self._core.runner.run(context, request, self._core.peers(context, begin, sends=updates))
             accumulated.add(weight.value)
-            schedule = self._core.runner.schedule  # read it now, since a closure runs the batch again
-            return self._core.finished(shares, self._update(self._closure_for(batch)) if updates else None, schedule)
-        finally:
-            if has_begun:  # otherwise the sum has never been in .grad
-                self.accumulated.take(self._model.parameters)
+            if not updates:
+                return self._core.finished(shares, None)
+            found.clear()
+            return self._core.finished(shares, self._update(self._closure_for(batch)))
 
     def _discard_accumulated(self, error: BaseException) -> None:
         if count := self.accumulated.count:
@@ -159,8 +172,7 @@ class StepCalls:
     def _update(self, closure: Closure | None = None) -> Tensor | None:
         size = self.accumulated.size
         self.accumulated = Accumulated()
-        fused = self._core.options.tuning.fused and self._core.runner.released is None
-        norm = self._core.updater.update(size, fused=fused, closure=closure)
+        norm = self._core.updater.update(size, fused=self._core.options.tuning.fused, closure=closure)
         self._scheduling.step()
         return norm
 
@@ -171,7 +183,7 @@ class StepCalls:
             return None
 
         def evaluate() -> Shares:
-            context = self._core.context(batch, is_last=True, accumulates=False, sends=False)
+            context = self._core.context(batch, accumulates=False, sends=False)
             peers = self._core.peers(context, None, sends=False)
             return self._core.runner.run(context, GradientRequest.constant(1.0), peers)
 
@@ -187,7 +199,7 @@ class StepCalls:
         shares, norm = closure.update()
         self._core.updater.after_update()
         self._scheduling.step()
-        return self._core.finished(shares, norm, self._core.runner.schedule)
+        return self._core.finished(shares, norm)
 
     def _begin_remaining_update(self) -> bool:
         """Announce an update with the accumulated batches, or return False if no rank has any."""

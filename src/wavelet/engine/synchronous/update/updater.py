@@ -15,7 +15,7 @@ from wavelet.devices.gradients import all_finite, divide_
 from wavelet.devices.zeros import drop_spare_gradient, recycle_gradient
 from wavelet.engine.common.options import Options
 from wavelet.engine.optimizers import LossScale, optimizer_step
-from wavelet.engine.runner.model import Model
+from wavelet.engine.runner.model import LARGE_TABLE, Model
 from wavelet.engine.synchronous.update import used_rows
 from wavelet.exchange import Exchange
 
@@ -124,12 +124,12 @@ class Updater:
     def _used_rows(self) -> list[used_rows.UsedRowsOfTable]:
         """Return the embedding tables of which only the used rows need an update."""
         model = self._model
-        if not model.has_tokens or model.size < used_rows.MIN_ELEMENTS:  # the search would slow a tiny model down
+        if not model.has_large_table:
             return []
         if self._ranks is not None or model.communicates:  # the exchange has written all of the gradient
             return []
         if self._options.memory_limit is not None:  # a budget has measured the dense update
             return []
         weights = {weight for module in model.tree.of_kind(nn.Embedding) for weight in module.parameters(recurse=False)}
-        tables = [table for table in weights if table.grad is not None and table.numel() >= used_rows.MIN_ELEMENTS]
+        tables = [table for table in weights if table.grad is not None and table.numel() >= LARGE_TABLE]
         return used_rows.find_used_rows(self._optimizer, tables)

@@ -27,8 +27,6 @@ from wavelet.devices.zeros import resizable_zeros_like
 from wavelet.engine.optimizers import members
 from wavelet.engine.optimizers.optimizer_step import FUSED, MOMENTS, is_fused
 
-MIN_ELEMENTS = 2**22
-"""The smallest eligible table. At this size, finding and updating 5% of the rows takes as long as the dense update."""
 _MAX_USED = 0.1
 """The largest share of used rows. Copying it costs about as much as the dense update, and twice the share 50% more."""
 _NUM_SAMPLED = 256

@@ -107,7 +107,7 @@ class RankSystem:
     @property
     def num_checks(self) -> int:
         """The number of checks and audits so far."""
-        return self.engine.runtime.num_checks if self.engine else 0
+        return self.engine.runtime.rehearsals.num_checks if self.engine else 0
 
     def drain(self) -> None:
         """Finish the exchanges and updates that are in flight."""

@@ -1,0 +1,55 @@
+"""Lets the tape optimize an engine's model while that engine is open, and every model that its loss calls."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager
+from functools import partial
+
+import torch
+from torch import nn
+
+from wavelet.engine.common.options import Options
+from wavelet.engine.runner.model import Model
+from wavelet.tape.adoption import Adopter
+from wavelet.tape.forward import ModelState, Switches
+from wavelet.tape.savings import Savings
+from wavelet.tape.scopes import Claim, leave_alone, on_this_thread
+
+
+class FastPath:
+    """The scopes of one runner.
+
+    Attributes:
+        switches: The options of the tape, or None if torch runs the models alone.
+    """
+
+    def __init__(self, model: Model, options: Options) -> None:
+        # The ranks of a tensor-parallel model must call the same operators, whatever padding each of them finds.
+        self.switches = None if options.compile or model.is_tensor_parallel else options.tuning.switches
+        self._adopters: dict[Switches, Adopter] = {}
+        self._savings = Savings()
+        self._of_evaluations = Savings()
+
+    def scope(self, switches: Switches | None, savings: Savings) -> AbstractContextManager[None]:
+        """Surround a batch's forwards and backwards. A budget passes fewer ``switches`` than the options have."""
+        return on_this_thread(leave_alone if switches is None else partial(self._adopter(switches).claim, savings))
+
+    def take_savings(self) -> Savings:
+        """Return the counts of the next batch. They include any forward that a framework has run for it already."""
+        savings, self._savings = self._savings, Savings()
+        return savings
+
+    def claim_outside(self, module: nn.Module, marked: ModelState | None) -> Claim | None:
+        """The `Scope` for calls of the model outside the loss, as in an evaluation or a gradient cache."""
+        assert self.switches is not None
+        savings = self._savings if torch.is_grad_enabled() else self._of_evaluations
+        return self._adopter(self.switches).claim(savings, module, marked)
+
+    def close(self) -> None:
+        """Restore torch, as soon as no lazy tensor is left."""
+        self._adopters.clear()
+
+    def _adopter(self, switches: Switches) -> Adopter:
+        if switches not in self._adopters:
+            self._adopters[switches] = Adopter(switches)
+        return self._adopters[switches]

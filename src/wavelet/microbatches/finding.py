@@ -1,0 +1,144 @@
+"""Checks a loss on a few samples of a batch, and keeps how batches of that kind may be split."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any
+
+from torch import nn
+
+from wavelet.batch.cost import Cost, elements_of
+from wavelet.batch.padding import Side, find_sides, needed_widths, sample_lengths, trim
+from wavelet.batch.rows import CannotSplit, Rows
+from wavelet.devices import Device
+from wavelet.microbatches.independence import Comparison, Forward, Inconclusive, compare, samples_to_check
+from wavelet.microbatches.merging import MergeRules, learn_merge_rules
+from wavelet.microbatches.microbatch import Microbatch
+from wavelet.microbatches.weighting import count
+
+MAX_CHECKS = 4
+"""A check is repeated if its samples have left a question open, such as one about padding. Three more tries suffice."""
+NO_PADDING_SEEN = "the checked samples had no padding"
+
+
+@dataclass
+class Finding:
+    """What the checks have found about one kind of batch. It is saved with the engine.
+
+    Args:
+        refusal: The reason why such batches must stay whole, or an empty string.
+        weightings: What the loss may be a mean over, in the order of preference.
+        outputs: The rules that merge the loss's other outputs.
+        sides: The padding that may be trimmed.
+        untrimmed: The reason why no padding may be trimmed, or an empty string.
+        min_rows: The fewest samples that a microbatch may have.
+        cost: The cost of a forward, from the first check that has passed.
+        is_open: Whether the next batch should be checked, since no check has been decisive yet.
+    """
+
+    refusal: str = ""
+    weightings: list[str] = field(default_factory=list)
+    outputs: MergeRules = field(default_factory=dict)
+    sides: list[Side] = field(default_factory=list)
+    untrimmed: str = ""
+    min_rows: int = 1
+    cost: Cost | None = None
+    is_open: bool = True
+    num_checks: int = 0
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the finding as plain values."""
+        sides = [tuple(side) for side in self.sides]
+        return asdict(replace(self, sides=[], cost=None)) | {"sides": sides, "cost": self.cost and tuple(self.cost)}
+
+    @classmethod
+    def from_state(cls, state: dict[str, Any]) -> Finding:
+        """Restore what `state_dict` returned."""
+        sides = [Side(*side) for side in state["sides"]]
+        return replace(cls(**state), sides=sides, cost=state["cost"] and Cost(*state["cost"]))
+
+
+@dataclass
+class LossCheck:
+    """The check of one batch.
+
+    Args:
+        forward: Calls the loss.
+        padding_ids: The token ids that may mean padding.
+        trims: Whether to try to trim the padding.
+        max_samples: The most samples that may run together.
+    """
+
+    forward: Forward
+    model: nn.Module
+    device: Device
+    rows: Rows
+    padding_ids: Sequence[int]
+    trims: bool
+    max_samples: int
+
+    def run(self, known: Finding) -> Finding:
+        """Return what is known after this check. It can only narrow what an earlier one has allowed."""
+        sides = find_sides(self.rows.batch, self.padding_ids) if self.rows.is_aligned else []
+        few = self.rows.subset(samples_to_check(sample_lengths(self.rows, sides).sum(1), self.max_samples))
+        whole = self._microbatch(few, list(range(few.size)), ())
+        known = replace(known, num_checks=known.num_checks + 1)
+        may_trim = self.trims and known.untrimmed in ("", NO_PADDING_SEEN)
+        errors: list[CannotSplit] = []
+        untrimmed = NO_PADDING_SEEN if may_trim else known.untrimmed
+        for trimmed, groups in self._ways(few, sides if may_trim else [], known.min_rows):
+            parts = [self._microbatch(few, group, trimmed) for group in groups]
+            try:
+                found = self._narrowed(known, compare(self.forward, self.model, self.device, whole, parts), trimmed)
+            except CannotSplit as error:
+                errors.append(error)
+                untrimmed = "trimming would change the result" if trimmed else untrimmed
+                continue
+            return replace(found, untrimmed="" if trimmed else untrimmed)
+        if any(isinstance(error, Inconclusive) for error in errors):
+            return known if known.weightings else replace(known, refusal=str(errors[-1]))
+        return replace(known, refusal=str(errors[-1]), is_open=False)
+
+    def _ways(self, few: Rows, sides: list[Side], min_rows: int) -> Iterator[tuple[list[Side], list[list[int]]]]:
+        """Yield the sides to trim and the samples of each part, with the most useful way first."""
+        first, *others = range(few.size)
+        groupings = [[[first], others[::-1]]]  # in reverse, which breaks up any pairs that the loss relies on
+        if few.size >= 4:  # many losses fail for a single sample, as after a ``squeeze()``
+            groupings = [*groupings[min_rows - 1 :], [[first, others[-1]], others[:-1]]]
+        for groups in groupings:
+            if sides and any(map(any, self._microbatch(few, groups[0], sides).cuts)):
+                yield sides, groups
+        for groups in groupings:
+            yield [], groups
+
+    def _microbatch(self, few: Rows, indexes: list[int], sides: Sequence[Side]) -> Microbatch:
+        return make_microbatch(few, indexes, sides, self.padding_ids)
+
+    def _narrowed(self, known: Finding, comparison: Comparison, sides: list[Side]) -> Finding:
+        whole, parts = comparison.whole, comparison.parts
+        weightings = [name for name in comparison.weightings if name in known.weightings or not known.weightings]
+        if not weightings:
+            raise CannotSplit("the loss is no mean over one count, such as that of its samples or its tokens")
+        # Rules name the trimmed sides by their index, so they hold only for the same sides.
+        earlier_rules = known.outputs if len(sides) == len(known.sides) else None
+        outputs = learn_merge_rules(whole.outputs, parts, earlier_rules, comparison.tolerance)
+        widths = needed_widths(parts[0].microbatch.batch, sides)  # a convolution may fail on anything narrower
+        return replace(
+            known,
+            refusal="",
+            weightings=weightings,
+            outputs=outputs,
+            sides=[side._replace(min_width=width) for side, width in zip(sides, widths, strict=True)],
+            min_rows=len(parts[0].microbatch.rows),
+            cost=known.cost
+            or Cost.of(comparison.counts, elements_of(whole.microbatch.batch), is_serial=comparison.is_serial),
+            is_open=False,
+        )
+
+
+def make_microbatch(rows: Rows, indexes: list[int], sides: Sequence[Side], padding_ids: Sequence[int]) -> Microbatch:
+    """Select the samples with these ``indexes``, count what they hold, and trim the padding of ``sides``."""
+    batch = rows.select(indexes)
+    trimmed, cuts = trim(batch, sides, needed_widths(batch, sides)) if sides else (batch, ())
+    return Microbatch(trimmed, indexes, count(batch, len(indexes), padding_ids), cuts)

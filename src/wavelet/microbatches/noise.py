@@ -1,0 +1,66 @@
+"""The dispatch mode of a check, under which a sample gets the same "random" numbers in any batch."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from wavelet._utils._torch.processor import HALVES
+from wavelet._utils._torch.tensors import TorchDispatchMode, schema_of, tree_leaves
+from wavelet.batch.operator_counts import OperatorCounts
+
+_RATES = frozenset({"dropout_p", "dropout"})
+"""The arguments with which fused attention and recurrent layers take their dropout."""
+_CHOICES = frozenset({"randperm", "multinomial"})
+"""These stay random. A permutation is how samples are mixed, which the check must notice."""
+_TYPICAL_DRAW = 0.5
+"""It lies in the range of a uniform draw, and is no zero, which would hide a normal one."""
+
+
+class ConstantNoise(TorchDispatchMode):
+    """Replaces each random tensor by a constant, so that dropout keeps everything. It also counts the operators.
+
+    Attributes:
+        has_16_bits: Whether an operator has returned a 16-bit float.
+    """
+
+    supports_higher_order_operators = True
+
+    def __init__(self) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.counts = OperatorCounts()
+        self.has_16_bits = False
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if not hasattr(func, "overloadpacket"):  # a higher-order operator, such as flex attention
+            return func(*args, **kwargs)
+        name = func.overloadpacket.__name__
+        is_random = torch.Tag.nondeterministic_seeded in func.tags and name not in _CHOICES
+        result = _without_noise(func, name, args, kwargs) if is_random else func(*args, **kwargs)
+        is_new = not any(returned.alias_info for returned in schema_of(func).returns)
+        made = [leaf for leaf in tree_leaves(result) if isinstance(leaf, Tensor)] if is_new else []
+        self.counts.add(name, args, made)
+        self.has_16_bits |= any(tensor.dtype in HALVES for tensor in made)
+        return result
+
+
+def _without_noise(func: Any, name: str, args: Any, kwargs: dict[str, Any]) -> Any:
+    if name == "native_dropout":
+        return args[0].clone(), torch.ones_like(args[0], dtype=torch.bool)
+    parameters = [argument.name for argument in schema_of(func).arguments]
+    if not _RATES.isdisjoint(parameters):
+        args = [0.0 if parameter in _RATES else value for parameter, value in zip(parameters, args, strict=False)]
+        return func(*args, **{key: 0.0 if key in _RATES else value for key, value in kwargs.items()})
+    result = func(*args, **kwargs)
+    if not isinstance(result, Tensor):
+        return result
+    if name.startswith("bernoulli"):
+        return result.fill_(1)
+    if result.is_floating_point():
+        return result.fill_(_TYPICAL_DRAW)
+    given = dict(zip(parameters, args, strict=False)) | kwargs
+    lowest: Any = given.get("low", given.get("from", 0))
+    return result.fill_(lowest)
