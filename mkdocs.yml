@@ -1,5 +1,5 @@
 site_name: Wavelet
-site_description: Train a PyTorch model faster and in less memory, with the plain loop's gradient.
+site_description: Train a PyTorch model faster and in less memory, with the plain loop's results.
 docs_dir: docs
 site_dir: site
 strict: true
@@ -13,7 +13,7 @@ nav:
   - Scripts without edits: launcher.md
   - Training loop: guide.md
   - Examples: examples/README.md
-  - The loss function: loss.md
+  - The guarantee: guarantee.md
   - Alternatives: alternatives.md
 - Guides:
   - Fine-tuning without code: fine-tuning.md
@@ -28,7 +28,6 @@ nav:
   - What works together: together.md
   - Troubleshooting: troubleshooting.md
 - Reference:
-  - The guarantee: guarantee.md
   - Schedules: schedules.md
   - Skipping tokens: skipping.md
   - Models: models.md

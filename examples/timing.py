@@ -10,7 +10,7 @@ from transformers import AutoModelForSequenceClassification, AutoTokenizer
 from wavelet.jobs.suite import docstrings
 
 FIRST_STEPS = 3
-"""Wavelet checks and audits the first batches, and builds its kernels if this is their first use."""
+"""The first batches load the kernels, which are built if this is their first use."""
 
 
 def options(description, *, model, batch_size, steps):
@@ -58,4 +58,4 @@ def compare(plain_step, wavelet_step, batches):
         f"After step {FIRST_STEPS}, Wavelet has {statistics.median(speeds):.2f} times the plain loop's speed "
         f"(from {min(speeds):.2f} to {max(speeds):.2f})."
     )
-    print(f"With its checks and audits it took {sum(ours):.0f} s in all, and the plain loop {sum(plain):.0f} s.")
+    print(f"With its first steps it took {sum(ours):.0f} s in all, and the plain loop {sum(plain):.0f} s.")

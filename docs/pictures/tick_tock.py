@@ -84,9 +84,9 @@ def main() -> None:
     engines = [wavelet.Wavelet(job.model, None, job.loss, waves=each, microbatches=MICROBATCHES) for each in (1, 2)]
     batch, rounds = next(iter(job.loader)), []
     while len(rounds) < ROUNDS:
-        checks = [each.runtime.num_checks for each in engines]
+        checks = [each.runtime.rehearsals.num_checks for each in engines]
         spans = [job.model.zero_grad() or record(each, batch) for each in engines]
-        rounds += [spans] * (checks == [each.runtime.num_checks for each in engines])
+        rounds += [spans] * (checks == [each.runtime.rehearsals.num_checks for each in engines])
     rounds.sort(key=lambda pair: max(each.end for each in pair[0]) / max(each.end for each in pair[1]))
     draw(*rounds[ROUNDS // 2])
 

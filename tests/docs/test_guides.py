@@ -1,10 +1,6 @@
 """The code in the guides has the effects that they state."""
 
-import contextlib
-import logging
 import re
-import sys
-from types import SimpleNamespace
 
 import pytest
 import torch
@@ -17,67 +13,6 @@ from tests.exchange import ranks
 from wavelet.tools.cli import app
 
 ON_TWO_RANKS = re.compile(r"^<!-- on two ranks -->\n```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-NUM_BATCHES = 7  # two more than the warm-up of the page's mixup
-both_versions = pytest.mark.parametrize("version", ["Wrong", "Right"])
-
-
-@contextlib.contextmanager
-def plain_loop(model, optimizer, loss):
-    """Takes the place of the engine in a block."""
-
-    def step(batch):
-        result = loss(model, batch)
-        outputs = result if isinstance(result, dict) else {"loss": result}
-        outputs["loss"].backward()
-        optimizer.step()
-        optimizer.zero_grad()
-        return SimpleNamespace(loss=outputs["loss"].item(), outputs=outputs)
-
-    yield SimpleNamespace(step=step)
-
-
-def run_block(heading, version, *, engine=wavelet.Wavelet, dropout=0.0):
-    """Run the wrong or the right block under a heading of loss.md, and return its variables."""
-    section = (ROOT / "docs" / "loss.md").read_text(encoding="utf-8").partition(f"### {heading}\n")[2]
-    code = re.search(rf"```python\n(# {version}:.*?)```", section, re.DOTALL)[1]
-    torch.manual_seed(0)
-    model = nn.Sequential(nn.Linear(8, 16), nn.Tanh(), nn.Dropout(dropout), nn.Linear(16, 3))
-    variables = {
-        "__name__": "__main__",
-        "torch": torch,
-        "F": nn.functional,
-        "wavelet": SimpleNamespace(Wavelet=engine),
-        "logger": logging.getLogger("training"),
-        "model": model,
-        "optimizer": torch.optim.SGD(model.parameters(), lr=0.1),
-        "loader": [(torch.randn(16, 8), torch.randn(16, 3)) for _ in range(NUM_BATCHES)],
-    }
-    exec(compile(code, "loss.md", "exec"), variables)
-    return SimpleNamespace(**variables)
-
-
-@both_versions
-def test_only_the_wrong_loss_logs_too_often(version, large_models, caplog):
-    caplog.set_level("INFO", logger="training")
-    run_block("Log outside the loss", version)
-    num_lines = sum(record.name == "training" for record in caplog.records)
-    assert num_lines > NUM_BATCHES if version == "Wrong" else num_lines == NUM_BATCHES
-
-
-@both_versions
-def test_only_the_wrong_mixup_changes_the_weights(version, large_models):
-    plain = run_block("Mix samples before the step", "Wrong", engine=plain_loop)
-    run = run_block("Mix samples before the step", version)
-    assert run.engine.schedule.microbatches > 1, run.engine.schedule.reason
-    assert torch.allclose(run.model[0].weight, plain.model[0].weight, atol=1e-5) == (version == "Right")
-
-
-@both_versions
-def test_only_the_wrong_replay_gets_other_masks(version, large_models):
-    plain = run_block("Replay dropout inside the loss", version, engine=plain_loop, dropout=0.5)
-    assert torch.equal(plain.first, plain.second)
-    run = run_block("Replay dropout inside the loss", version, dropout=0.5)
-    assert torch.allclose(run.first, run.second, atol=1e-5) == (version == "Right")
 
 
 @pytest.mark.distributed
@@ -129,62 +64,49 @@ def test_a_budget_keeps_the_image_kernels(budget, large_models):
     assert "channels-last" in engine.schedule.rewritten, engine.schedule
 
 
-SIDE_EFFECTS_SCRIPT = """
-import logging, queue, sys, weakref
-import numpy, torch
+def test_by_default_the_loss_runs_once_on_the_whole_batch(large_models):
+    sizes = []
 
-class Stats:
-    pass
+    def loss(model, batch):
+        sizes.append(len(batch))
+        return square_loss(model, batch)
 
-class Handler(logging.Handler):
-    def emit(self, record):
-        calls.append(1)
-
-stats, calls, results = Stats(), [], queue.Queue()
-stats.calls, stats.train_losses = 0, []
-reference, stage, name = weakref.ref(stats), "train", "train_losses"
-model = torch.nn.Linear(8, 3)
-torch.nn.init.zeros_(model.bias)
-{setup}
-
-def loss(model, batch):
-    {line}
-    return model(batch).square().mean()
-"""
-HOOK = "model.register_forward_hook(lambda *_: calls.append(1))"
-HANDLER = 'logging.getLogger("training").addHandler(Handler())'
-IMPORT = "import counters; counters.calls += 1"
+    with wavelet.Wavelet(nn.Linear(8, 3), None, loss) as engine:
+        for _ in range(3):
+            engine.backward(torch.randn(16, 8))
+    assert sizes == [16, 16, 16]
 
 
-@pytest.mark.parametrize(
-    ("setup", "line", "count", "outcome"),
-    [
-        ("", "stats.calls += 1", "stats.calls", "restored"),
-        ("", "results.put(1)", "results.qsize()", "repeated"),
-        (HOOK, "", "len(calls)", "repeated"),
-        (HANDLER, 'logging.getLogger("training").warning("step")', "len(calls)", "repeated"),
-        ("", "reference().calls += 1", "stats.calls", "repeated"),
-        ("", IMPORT, "sys.modules['counters'].calls", "repeated"),
-        ("import counters", IMPORT, "counters.calls", "restored"),
-        ("", "getattr(stats, name).append(1)", "len(stats.train_losses)", "repeated"),
-        ("", 'getattr(stats, f"{stage}_losses").append(1)', "len(stats.train_losses)", "restored"),
-        ("", "model.bias.detach().numpy()[:] += 1", "model.bias[0].item()", "warned of"),
-        ("counts, ids = numpy.zeros(2**22), [0]", "counts[ids] += 1", "counts[0]", "warned of"),
-    ],
-)
-def test_the_guarantee_says_which_side_effects_are_restored(
-    setup, line, count, outcome, large_models, tmp_path, monkeypatch, request
-):
-    assert f"`{line or setup}`" in (ROOT / "docs" / "guarantee.md").read_text(encoding="utf-8")
-    (tmp_path / "counters.py").write_text("calls = 0\n", encoding="utf-8")
-    monkeypatch.syspath_prepend(tmp_path)
-    request.addfinalizer(lambda: sys.modules.pop("counters", None))
-    monkeypatch.setattr(logging.getLogger("training"), "handlers", [])
+def test_a_check_restores_the_modules_and_nothing_else(large_models):
+    model, calls = nn.Linear(8, 3), []
+    model.num_calls = 0
 
-    variables = {"__name__": "__main__"}
-    exec(compile(SIDE_EFFECTS_SCRIPT.format(setup=setup, line=line), "guarantee.md", "exec"), variables)
-    expectation = pytest.warns(wavelet.WaveletWarning) if outcome == "warned of" else contextlib.nullcontext()
-    with expectation, wavelet.Wavelet(variables["model"], None, variables["loss"]) as engine:
+    def loss(model, batch):
+        model.num_calls += 1
+        calls.append(engine.checking)
+        return square_loss(model, batch)
+
+    with wavelet.Wavelet(model, None, loss, microbatches=2) as engine:
         engine.backward(torch.randn(16, 8))
-    num_effects = eval(count, variables)
-    assert num_effects == 1 if outcome == "restored" else num_effects > 1
+    assert calls.count(True) > 0
+    assert calls.count(False) == model.num_calls == 2
+
+
+def coupled_loss(model, batch):
+    return square_loss(model, batch + batch.roll(1, 0))
+
+
+def test_the_check_keeps_a_batch_with_coupled_samples_whole(large_models):
+    with wavelet.Wavelet(nn.Linear(8, 3), None, coupled_loss, microbatches="auto") as engine:
+        engine.backward(torch.randn(16, 8))
+    assert engine.schedule.microbatches == 1
+    assert "the loss couples its samples" in engine.schedule.reason
+
+
+def test_a_number_splits_such_a_batch_with_a_warning():
+    with (
+        wavelet.Wavelet(nn.Linear(8, 3), None, coupled_loss, microbatches=2) as engine,
+        pytest.warns(wavelet.ScheduleWarning, match="couples its samples"),
+    ):
+        engine.backward(torch.randn(16, 8))
+    assert engine.schedule.microbatches == 2

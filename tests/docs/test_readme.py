@@ -76,15 +76,6 @@ def test_the_whole_runs(monkeypatch):
         assert " ".join(row.split()) in README.replace("*", "")
 
 
-def test_the_steps_after_which_the_jobs_are_ahead(chart):
-    from helpers.best_peer import AS_WRITTEN, DEFAULT, ahead_from, over
-
-    jobs = [systems for group in chart.stored_jobs().values() for systems in group.values()]
-    gaining = (systems for systems in jobs if round(over(systems, AS_WRITTEN).run_speed, 1) > 1)
-    steps = [int(ahead_from(systems[DEFAULT], systems[AS_WRITTEN])) for systems in gaining]
-    assert f"after {min(steps)} to {max(steps)} steps" in README
-
-
 def test_the_speed_of_tick_tock():
     stored = json.loads((ROOT / "benchmarks/papers/paper/data_parallel.json").read_text(encoding="utf-8"))
     speeds = []

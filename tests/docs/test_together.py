@@ -19,6 +19,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:.*does not have many workers", "
 PAGE = Path(__file__).parents[2] / "docs" / "together.md"
 STEPS, MOMENTUM = 3, 0.5
 VOCABULARY, PREFIX = 8192, 20
+OPTIONS = {"microbatches": "auto"}
 
 
 def decoder(dropout=0.0):
@@ -52,7 +53,7 @@ def loss(model, batch):
 
 
 def own_loop(model, optimizer, batch, **options):
-    with wavelet.Wavelet(model, optimizer, loss, **options) as engine:
+    with wavelet.Wavelet(model, optimizer, loss, **OPTIONS | options) as engine:
         for _ in range(STEPS):
             engine.step(batch)
         return engine.schedule
@@ -64,7 +65,8 @@ def trainer(model, optimizer, batch):
     with tempfile.TemporaryDirectory() as folder:
         quiet = {"save_strategy": "no", "report_to": [], "disable_tqdm": True, "remove_unused_columns": False}
         arguments = transformers.TrainingArguments(folder, max_steps=STEPS, use_cpu=True, max_grad_norm=0, **quiet)
-        tool = WaveletTrainer(model, arguments, lambda _: dict(batch), [{}] * 64, optimizers=(optimizer, None))
+        given = {"optimizers": (optimizer, None), "wavelet_options": OPTIONS}
+        tool = WaveletTrainer(model, arguments, lambda _: dict(batch), [{}] * 64, **given)
         tool.train()
     return tool.last_schedule
 
@@ -84,7 +86,7 @@ def lightning(model, optimizer, batch):
     module = Module()
     module.net = model
     quiet = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False)
-    tool = Trainer(accelerator="cpu", strategy=WaveletStrategy(), max_epochs=1, **quiet)
+    tool = Trainer(accelerator="cpu", strategy=WaveletStrategy(**OPTIONS), max_epochs=1, **quiet)
     tool.fit(module, torch.utils.data.DataLoader([batch] * STEPS, batch_size=None))
     return tool.strategy.last_schedule
 
@@ -96,7 +98,7 @@ def accelerate(model, optimizer, batch):
 
     accelerator = Accelerator(cpu=True)
     model, optimizer = accelerator.prepare(model, optimizer)
-    with Waves(accelerator, model, optimizer, loss=loss) as waves:
+    with Waves(accelerator, model, optimizer, loss=loss, **OPTIONS) as waves:
         for _ in range(STEPS):
             waves.backward(batch)
             optimizer.step()
@@ -207,13 +209,13 @@ def test_a_budget_on_two_ranks():
         ("FSDP2", "4GiB", "images"),
     ]
     for ddp_texts, ddp_images, fsdp_texts, fsdp_images in zip(*run_all(combined_on_rank, 2, cases), strict=True):
-        assert {"skipping", "fast attention", "fused gelu"} <= ddp_texts & fsdp_texts
-        assert not {"microbatches", "packed attention"} & (ddp_texts | ddp_images | fsdp_texts)
-        assert "fast convolutions" in ddp_images
-        assert not {"fast convolutions", "channels-last"} & fsdp_images
+        assert {"fast attention", "fused gelu"} <= ddp_texts & fsdp_texts
+        assert "skipping" not in ddp_texts | fsdp_texts
+        assert "fast convolutions" in ddp_images & fsdp_images
 
 
 def test_an_asynchronous_rule_with_a_budget(large_models):
     model = decoder()
-    schedule = own_loop(model, torch.optim.SGD(model.parameters()), chats(), update="delayed", budget="4GiB")
+    options = {"update": "delayed", "budget": "4GiB", "microbatches": None}
+    schedule = own_loop(model, torch.optim.SGD(model.parameters()), chats(), **options)
     assert (schedule.overlap, schedule.rewritten) == ("backward", ())
