@@ -18,16 +18,15 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 LOGS = ROOT / "build" / "bench"
-LAST_RELEASE = "1bd7f626"
+LAST_RELEASE = "8ddacc53"
 
 _BESIDE_RELEASE = f"benchmarks/speed/last_release/run.py {LAST_RELEASE} DATA"
-_BETWEEN_AUDITS = f"{_BESIDE_RELEASE} --between-checks --rounds 20 --cases"
-_SLOW_BETWEEN_AUDITS = f"{_BESIDE_RELEASE} --between-checks --rounds 12 --cases"
+_STEADY = f"{_BESIDE_RELEASE} --rounds 20 --cases"
+_SLOW_STEADY = f"{_BESIDE_RELEASE} --rounds 12 --cases"
 _START = f"{_BESIDE_RELEASE} --start --rounds 6 --cases"
 _TEXT = "benchmarks/speed/text/run.py DATA --cases"
 _IMAGES = "benchmarks/speed/images/run.py --cases"
 _SCHEDULES = "benchmarks/speed/schedules/run.py DATA --rounds 4 --cases"
-_AUDITS = "benchmarks/overhead/audits/run.py DATA --cases"
 _TRAINERS = "benchmarks/speed/trainers/run.py DATA --rounds 6 --cases"
 _SLOW_TRAINERS = "benchmarks/speed/trainers/run.py DATA --rounds 3 --cases"
 _SLOW_NETWORKS = "benchmarks/multi_rank/slow_networks/run.py DATA --cases"
@@ -45,14 +44,12 @@ SECTIONS = {
     "schedules-encoders": f"{_SCHEDULES} minilm distilbert distilbert-unpadded masked contrastive t5",
     "schedules-decoders": f"{_SCHEDULES} distilgpt2 lora preference",
     "schedules-long": f"{_SCHEDULES} documents retrieval",
-    "audits-encoders": f"{_AUDITS} minilm distilbert distilbert-unpadded masked contrastive resnet50",
-    "audits-decoders": f"{_AUDITS} distilgpt2 lora preference",
-    "between-audits-encoders": f"{_BETWEEN_AUDITS} minilm distilbert distilbert-unpadded masked contrastive resnet50",
-    "between-audits-multilingual": f"{_BETWEEN_AUDITS} multilingual",
-    "between-audits-decoders": f"{_BETWEEN_AUDITS} distilgpt2 lora preference",
-    "between-audits-completion": f"{_SLOW_BETWEEN_AUDITS} completion",
-    "between-audits-long-encoders": f"{_SLOW_BETWEEN_AUDITS} documents retrieval",
-    "between-audits-long-decoders": f"{_SLOW_BETWEEN_AUDITS} document-lm chat",
+    "steady-encoders": f"{_STEADY} minilm distilbert distilbert-unpadded masked contrastive resnet50",
+    "steady-multilingual": f"{_STEADY} multilingual",
+    "steady-decoders": f"{_STEADY} distilgpt2 lora preference",
+    "steady-completion": f"{_SLOW_STEADY} completion",
+    "steady-long-encoders": f"{_SLOW_STEADY} documents retrieval",
+    "steady-long-decoders": f"{_SLOW_STEADY} document-lm chat",
     **{f"start-{case}": f"{_START} {case}" for case in ("lora", "qlora", "resnet50", "budget")},
     "images-jobs": f"{_IMAGES} resnet18 resnet50 vgg16-bn mobilenet unet dinov2",
     "images-small": f"{_IMAGES} two-convolutions four-convolutions resnet18-frozen --rounds 12",
@@ -66,7 +63,6 @@ SECTIONS = {
         f"whole_runs-{case}": f"benchmarks/speed/whole_runs/run.py DATA --cases {case}"
         for case in ("classifier", "embeddings", "sft", "resnet")
     },
-    "large_state": "benchmarks/overhead/large_state/run.py DATA",
     "host_time-jobs": "benchmarks/overhead/host_time/run.py DATA",
     "host_time-images": "benchmarks/overhead/host_time/run.py --images",
     "host_time-narrow": "benchmarks/overhead/host_time/run.py DATA --narrow",

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from wavelet.tools.bench.paired.named_loops import LOOPS, RUN_STEPS
+from wavelet.tools.bench.paired.named_loops import LOOPS
 from wavelet.tools.bench.scripts import print_markdown, spread
 from wavelet.tools.bench.turns import speedups
 
@@ -20,6 +20,8 @@ AUTOCAST = "Autocast alone"
 COMMON_LOOPS = {AS_WRITTEN: LOOPS["written"], AUTOCAST: LOOPS["written"], DEFAULT: LOOPS["default"]}
 """The loops of those three systems. `autocast_of` gives their precision."""
 NEVER = "never"
+RUN_STEPS = 300
+"""The length of a whole run."""
 
 System = Mapping[str, Any]
 """What `summary_of` returns."""
@@ -29,23 +31,18 @@ Systems = Mapping[str, System]
 def summary_of(
     turns: Sequence[Mapping[str, Any]], *, steps_per_turn: int = 1, first_turns: int = 1, turns_per_round: int = 1
 ) -> System:
-    """Summarize the reports of one system. Its first turns have the audits or the compilation, and are no round.
+    """Summarize the reports of one system. Its first turns have the warm-up or the compilation, and are no round.
 
     Returns:
         The seconds of all ``steps``, of which ``first_steps`` come before the rounds; the seconds of a step in each of
-        the ``rounds``, without any checks; the ``later_check_seconds`` of a whole run; and the ``peak_bytes``.
+        the ``rounds``; and the ``peak_bytes``.
     """
-    checked = [turn.get("check_seconds", 0.0) for turn in turns]
-    unchecked = [
-        turns[number]["seconds"] - (checked[number] - checked[number - 1]) / steps_per_turn
-        for number in range(first_turns, len(turns))
-    ]
-    starts = range(0, len(unchecked), turns_per_round)
+    later = [turn["seconds"] for turn in turns[first_turns:]]
+    starts = range(0, len(later), turns_per_round)
     return {
         "steps": [turn["seconds"] for turn in turns for _ in range(steps_per_turn)],
         "first_steps": first_turns * steps_per_turn,
-        "rounds": [statistics.fmean(unchecked[start : start + turns_per_round]) for start in starts],
-        "later_check_seconds": turns[-1].get("run_check_seconds", checked[-1]) - checked[first_turns - 1],
+        "rounds": [statistics.fmean(later[start : start + turns_per_round]) for start in starts],
         "peak_bytes": turns[-1]["peak_bytes"],
     }
 
@@ -69,7 +66,7 @@ def speed_of(systems: Systems, name: str) -> float:
 
 
 def over(systems: Systems, name: str) -> Ratio:
-    """Compare with one system. A run has the measured first steps and checks, and the steady speed for the rest."""
+    """Compare with one system. A run has the measured first steps, and the steady speed for the rest."""
     ours, theirs = systems[DEFAULT], systems[name]
     speeds = speedups(ours["rounds"], over=theirs["rounds"])
     their_step = statistics.fmean(theirs["rounds"])
@@ -79,7 +76,8 @@ def over(systems: Systems, name: str) -> Ratio:
 
 def _run_seconds(system: System, step: float) -> float:
     first = system["first_steps"]
-    return sum(system["steps"][:first]) + (RUN_STEPS - first) * step + system["later_check_seconds"]
+    checks = system.get("later_check_seconds", 0)  # only in results that were stored up to 0.8.0
+    return sum(system["steps"][:first]) + (RUN_STEPS - first) * step + checks
 
 
 def over_best(systems: Systems) -> Ratio:

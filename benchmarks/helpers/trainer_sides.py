@@ -10,7 +10,7 @@ import random
 import socket
 import tempfile
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -56,28 +56,23 @@ class TrainerSide:
         pause("round", report=report)
         self.started = time.perf_counter()
 
-    def stepped(self, loss: float, engine: Any, *, rest_of_run: Iterable[Any] = ()) -> None:
-        """End a step. After the last one, the engine makes the checks of ``rest_of_run``, without training on it."""
+    def stepped(self, loss: float, engine: Any) -> None:
+        """End a step. The last one of a round reports, and waits for the next turn."""
         self.done += 1
         if self.done % self.per_round == 0:
             seconds = (time.perf_counter() - self.started) / self.per_round
             report = {"seconds": seconds, "loss": loss, "peak_bytes": peak_resident_bytes()}
             if engine is not None:
-                report |= {"schedule": str(engine.schedule), "checks": engine.runtime.num_checks}
-                report |= {"check_seconds": engine.runtime.check_seconds, "audit": engine.schedule.audit}
-                if self.done == self.steps:
-                    for batch in rest_of_run:
-                        engine.runtime.check_without_training(batch)
-                    report["run_check_seconds"] = engine.runtime.check_seconds
+                report["schedule"] = str(engine.schedule)
             self.wait(report)
 
     def run(self, loop: Loop, run: Iterator[Any]) -> None:
-        """Train on the first batches of a run. An engine then makes the checks of the others."""
+        """Train on the first batches of a run."""
         batches = list(itertools.islice(run, self.steps))
         with loop:
             self.wait()
             for batch in batches:
-                self.stepped(loop.step(batch)(), getattr(loop, "engine", None), rest_of_run=run)
+                self.stepped(loop.step(batch)(), getattr(loop, "engine", None))
 
     def rows(self, name: str) -> list[Any]:
         with (self.data / name).open(encoding="utf-8", newline="") as file:

@@ -1,8 +1,8 @@
 """Train a PyTorch model faster and in less memory, with the gradient of your plain loop.
 
 `optimize` speeds up a model in any loop, and `Wavelet` is the public engine. Each package imports only from those that
-follow it in this order: `tools`, `integrations`, `planning`, `jobs`, `checkpoints`, `engine`, `optimizations`,
-`safety`, `waves`, `tape`, `batch`, `model`, `decisions`, `exchange`, `devices` and `_utils`.
+follow it in this order: `tools`, `integrations`, `planning`, `jobs`, `checkpoints`, `engine`, `microbatches`,
+`waves`, `tape`, `batch`, `model`, `exchange`, `devices` and `_utils`.
 Read `engine/wavelet.py` first.
 """
 

@@ -56,7 +56,6 @@ def dtypes(monkeypatch):
         lambda: nn.Conv2d(3, 2, 3), 2, 8, lambda model, batch: noted(model(batch["pixel_values"])).mean(), 1
     )
     monkeypatch.setitem(images.OWN_LOOPS, "unet", image_job)
-    monkeypatch.setattr(images, "RUN_STEPS", 2)
     monkeypatch.setattr(images, "install_pool", lambda: None)
     monkeypatch.setattr(text, "job_and_batches", text_job)
     monkeypatch.setattr(text, "part_counts", lambda job: (2,))

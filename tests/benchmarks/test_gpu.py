@@ -1,4 +1,4 @@
-"""The benchmark that computes figures for a GPU patches the audit, so it must follow when that moves."""
+"""The benchmark that computes figures for a GPU runs on the emulated one."""
 
 import sys
 from pathlib import Path
@@ -21,7 +21,7 @@ def llama_with_one_layer():
 
 
 @on_cuda
-def test_a_job_passes_its_audit_and_skips_its_padding():
+def test_a_job_skips_its_padding():
     job = GpuJob("Llama", llama_with_one_layer, samples=8, shortest=256, longest=1024)
     with mock.patch.object(gpu, "has_floats", False):
         found = study(job)

@@ -10,7 +10,6 @@ import pytest
 import torch
 
 import wavelet
-from tests.compat.decisions import as_recorded
 from wavelet.engine.runner.budget.fitting import Fitting
 from wavelet.testing import as_large_model
 
@@ -20,9 +19,7 @@ from helpers.families import NUM_SAMPLES, families
 from speed.models.run import gradient_error, reproducible
 
 WHOLE = ("ResNet", "U-Net", "VAE", "MoCo", "GAN", "weight and spectral", "compiled")
-"""The families that couple samples, draw noise, write state or are compiled. All others must be split."""
-WITH_TOKENS = ("BERT", "GPT-2", "Llama")
-"""Their texts have no padding, so they may skip nothing, but only after the comparison with the plain model."""
+"""The families that couple samples, draw noise, write state or are compiled. All others can be split."""
 
 
 @pytest.mark.ci_cases(
@@ -42,18 +39,17 @@ WITH_TOKENS = ("BERT", "GPT-2", "Llama")
     "weight*",
 )
 @pytest.mark.parametrize("family", list(families()), ids=lambda family: family.name)
-def test_each_trains_as_the_plain_loop_does(family, monkeypatch):
-    monkeypatch.setattr("wavelet.Schedule.__str__", as_recorded)  # which tells skipping from trimming
+def test_each_trains_as_the_plain_loop_does(family):
     with as_large_model():
         torch.manual_seed(2)
         batches = [family.batch(NUM_SAMPLES) for _ in range(3)]
-        error, schedule = gradient_error(family, batches[0])
         dtype = family.options.get("autocast")  # each microbatch rounds its own gradient to it
-        assert error <= (torch.finfo(dtype).eps if dtype else 1e-5), schedule
-        assert ("whole batches" in schedule) == family.name.startswith(WHOLE), schedule
-        is_checked_for_skipping = "of the tokens computed" in schedule or "too few tokens can be skipped" in schedule
-        assert is_checked_for_skipping or not family.name.startswith(WITH_TOKENS), schedule
-        assert reproducible(family, batches)
+        for microbatches in (None, "auto"):
+            asking = replace(family, options={**family.options, "microbatches": microbatches})
+            error, schedule = gradient_error(asking, batches[0])
+            assert error <= (torch.finfo(dtype).eps if dtype else 1e-5), schedule
+            assert ("whole batches" in schedule) == (not microbatches or family.name.startswith(WHOLE)), schedule
+            assert reproducible(asking, batches)
         assert reproducible(family, batches, update="predicted")
 
 

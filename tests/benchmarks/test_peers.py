@@ -77,15 +77,12 @@ def test_the_best_peer_of_a_run_may_be_one_that_starts_sooner():
     assert best_peer.over_best(systems) == ([2, 2], 900 / 400, 1.5)
 
 
-def test_the_rounds_leave_out_the_checks_and_the_run_has_them():
-    seconds, checked = [9, 2, 5, 2, 2], [7, 7, 13, 13, 13]
-    turns = [{"seconds": turn, "check_seconds": total} for turn, total in zip(seconds, checked, strict=True)]
-    turns[-1] |= {"run_check_seconds": 20, "peak_bytes": 1}
+def test_the_first_turn_is_no_round():
+    turns = [{"seconds": seconds, "peak_bytes": 1} for seconds in (9, 2, 4, 2, 2)]
     assert best_peer.summary_of(turns, steps_per_turn=2, turns_per_round=2) == {
-        "steps": [9, 9, 2, 2, 5, 5, 2, 2, 2, 2],
+        "steps": [9, 9, 2, 2, 4, 4, 2, 2, 2, 2],
         "first_steps": 2,
-        "rounds": [2, 2],
-        "later_check_seconds": 13,
+        "rounds": [3, 2],
         "peak_bytes": 1,
     }
 

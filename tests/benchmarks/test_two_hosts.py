@@ -2,7 +2,6 @@
 
 import sys
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
@@ -47,15 +46,6 @@ def test_a_failed_model_does_not_end_the_run(tmp_path, monkeypatch):
         run.main([str(tmp_path), "--models", "bert", "tiny", "--json", str(tmp_path / "results.json")])
 
 
-def test_a_turn_with_a_check_is_repeated(monkeypatch):
-    monkeypatch.setattr(systems, "gather", lambda value: [value])
-    runtime, turns = SimpleNamespace(num_checks=0), iter(["checked", "clean"])
-
-    def measure():
-        runtime.num_checks = 1
-        return next(turns)
-
-    assert systems.without_checks(systems.RankSystem(print, SimpleNamespace(runtime=runtime)), measure) == "clean"
 
 
 def test_the_largest_model_has_one_asynchronous_engine_at_a_time():

@@ -56,7 +56,7 @@ def running(name):
         for seed in seeds:
             engine.step(make_batch(seed))
             has_layout = "channels-last" in engine.schedule.rewritten
-            history.append((path_of(engine.schedule), has_layout, engine.runtime.num_checks))
+            history.append((path_of(engine.schedule), has_layout))
         return history
 
     optimizer = torch.optim.SGD(model.parameters(), 0.05)

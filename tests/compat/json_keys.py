@@ -35,6 +35,8 @@ COMMANDS = {
     **{f"{command}-{kind}": [command] for command in ("evaluate", "predict") for kind in ("texts", "images")},
 }
 WITHOUT_JSON = {"run"}
+RETIRED = {"check_seconds", "check_seconds_per_step", "check_share", "num_checks"}
+"""The keys that the changelog names as gone. They timed the checks of the default, which has none any more."""
 _CLASSIFIERS = {"texts": fine_tuning.text_classifier, "images": fine_tuning.image_classifier}
 
 

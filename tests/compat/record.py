@@ -16,7 +16,6 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from wavelet.cli.app import run
 
 import wavelet
 
@@ -62,11 +61,11 @@ def record(version, root):
     for name in programs.names(programs.ONE_RANK, version):
         record_program(programs.ONE_RANK[name], out / "one-rank" / name)
     for name in programs.train_names(version):
-        assert run(programs.train_command(name, out / "train" / name, 7)) == 0
+        assert surface.command_line.run(programs.train_command(name, out / "train" / name, 7)) == 0
         copy = shutil.copytree(out / "train" / name, root / name)
-        assert run([*programs.train_command(name, copy, 16), "--json", f"{out}/train/{name}.json"]) == 0
+        assert surface.command_line.run([*programs.train_command(name, copy, 16), "--json", f"{out}/train/{name}.json"]) == 0
     for name, arguments in programs.JSON_COMMANDS.items():
-        assert run([name, *arguments, "--json", f"{out}/{name}.json"]) == 0
+        assert surface.command_line.run([name, *arguments, "--json", f"{out}/{name}.json"]) == 0
     keys = {name: json_keys.written_by(name) for name in json_keys.names(version)}
     (out / "keys.json").write_text(json.dumps(keys))
     record_surface(root)

@@ -5,7 +5,11 @@ import pkgutil
 import re
 
 import typer.main
-from wavelet.cli.app import app
+
+try:
+    from wavelet.tools.cli import app as command_line
+except ImportError:  # an early release, which `record` runs
+    from wavelet.cli import app as command_line
 
 # The library constructs these and hands them out, so their constructors are not public.
 RESULTS = {"wavelet.Step", "wavelet.Profile", "wavelet.Plan", "wavelet.planning.ShardingPlan"}
@@ -62,7 +66,7 @@ def commands():
     """Map each command to its flags and their defaults."""
     return {
         name: {flag: _literal(each.default) for each in command.params for flag in each.opts if flag.startswith("-")}
-        for name, command in typer.main.get_command(app).commands.items()
+        for name, command in typer.main.get_command(command_line.app).commands.items()
     }
 
 

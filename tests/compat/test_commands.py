@@ -54,7 +54,8 @@ def test_no_json_key_is_gone(recordings, command, tmp_path):
 def test_no_key_of_a_measurement_is_gone(recordings, command, forked_workers):
     recorded = {key for file in recordings.glob("*/keys.json") for key in read(file).get(command, ())}
     assert recorded
-    assert not recorded.difference(json_keys.written_by(command))
+    gone = recorded.difference(json_keys.written_by(command))
+    assert {key.rpartition("/")[2] for key in gone} <= json_keys.RETIRED
 
 
 def test_the_keys_of_every_released_command_are_recorded(release):

@@ -8,6 +8,7 @@ import pytest
 import torch
 from torch import nn
 from torch.nn import functional as F
+from wavelet.safety.checks.sandbox import DroppedActivations, Sandbox
 
 import wavelet
 from tests.support.logs import Log
@@ -16,7 +17,6 @@ from tests.support.texts import Text, assert_close, gradients, next_token, path_
 from wavelet.batch import cost
 from wavelet.batch.arithmetic import Arithmetic
 from wavelet.batch.cost import Cost
-from wavelet.safety.checks.sandbox import DroppedActivations, Sandbox
 
 in_bfloat16 = partial(torch.autocast, "cpu", torch.bfloat16)
 FORWARD = Cost(per_element=1000.0, operators=100, weights=10**6, largest=1, saved=10, product_share=0.9)

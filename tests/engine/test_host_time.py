@@ -5,14 +5,14 @@ from itertools import product
 import pytest
 import torch
 from torch.nn import functional as F
+from wavelet.optimizations.skipping.rows import PendingRows
+from wavelet.safety.checks.probe import Probed
 
 import wavelet
 from tests.records.calls import counting_calls
 from tests.support.processors import WITHOUT_BF16, imitate
 from tests.support.texts import Text, assert_plain, classify, logits, next_token, path_of, texts
 from wavelet.batch import cost
-from wavelet.optimizations.skipping.rows import PendingRows
-from wavelet.safety.checks.probe import Probed
 from wavelet.tools.bench import host_time
 
 

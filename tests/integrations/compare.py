@@ -7,6 +7,7 @@ import torch
 from accelerate.state import AcceleratorState, GradientState
 
 PREDICTED = {"update": "predicted"}
+SPLIT = {"microbatches": "auto"}
 ARGUMENTS = {
     "use_cpu": True,
     "bf16": False,

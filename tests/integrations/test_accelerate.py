@@ -15,7 +15,7 @@ from tests.support import models
 from wavelet.batch import cost
 from wavelet.integrations.accelerate import Waves
 
-from .compare import PREDICTED, assert_close_weights, reset_accelerate, weights_of
+from .compare import PREDICTED, SPLIT, assert_close_weights, reset_accelerate, weights_of
 
 
 def prepared(accumulate, dropout=0.0, count=48):
@@ -89,7 +89,7 @@ def test_a_saved_state_goes_on_bitwise(tmp_path, options):
 def on_ranks(folder):
     rank = int(os.environ["RANK"])
     cost.MIN_WORK = 0
-    for options in ({}, {"loss": loss_of}, {"exchange": "AllReduce()"}):
+    for options in ({}, {"loss": loss_of}, {"loss": loss_of, **SPLIT}, {"exchange": "AllReduce()"}):
         test_clipping_stays_in_the_loop("norm", options)
     torch.save(go_on_twice(folder, rank, **PREDICTED), f"{folder}/{rank}.pt")
 
@@ -197,7 +197,7 @@ def loss_of(model, batch):
     return nn.functional.cross_entropy(model(batch[0]), batch[1])
 
 
-@pytest.mark.parametrize("options", [{}, {"loss": loss_of}])
+@pytest.mark.parametrize("options", [{}, {"loss": loss_of}, {"loss": loss_of, **SPLIT}])
 @pytest.mark.parametrize("clip", ["norm", "value", "torch"])
 def test_clipping_stays_in_the_loop(clip, options):
     weights, losses = [weights_of(prepared(2)[1])], ([], [])
@@ -209,7 +209,7 @@ def test_clipping_stays_in_the_loop(clip, options):
                 with accelerator.accumulate(model):
                     if in_waves and "loss" in options:
                         loss = waves.backward(batch)
-                        assert waves.engine.schedule.microbatches > 1
+                        assert (waves.engine.schedule.microbatches > 1) == ("microbatches" in options)
                     else:
                         accelerator.backward(loss := loss_of(model, batch))
                     if accelerator.sync_gradients:

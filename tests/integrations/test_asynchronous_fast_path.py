@@ -30,7 +30,6 @@ from wavelet.integrations.accelerate import Waves
 from wavelet.integrations.lightning import WaveletDDPStrategy, WaveletStrategy
 from wavelet.integrations.transformers import WaveletMixin, WaveletTrainer
 
-from . import test_user_state as stateful
 from .compare import ARGUMENTS, assert_same_logs
 
 pytestmark = [pytest.mark.usefixtures("large_models"), pytest.mark.filterwarnings("error::wavelet.TrainingWarning")]
@@ -123,12 +122,6 @@ def test_images(train, tmp_path):
     assert "fast convolutions" in schedule.rewritten
 
 
-@pytest.mark.parametrize("train", [stateful.through_trainer, stateful.through_lightning, stateful.through_accelerate])
-def test_the_users_state_and_logs_are_those_of_the_tool_alone(train, tmp_path):
-    """With one wave, no gradient is delayed."""
-    schedule = stateful.compare(train, tmp_path, {"update": "delayed", "waves": 1, "skip": True})
-    assert schedule.computed < 1
-    assert schedule.audit.batch == stateful.NEW_LINE_AT, "an attempt was abandoned"
 
 
 def test_a_lightning_module_keeps_its_metric_and_its_list(tmp_path):
@@ -181,12 +174,12 @@ def test_the_state_of_a_metric_does_not_delay_the_fast_path(has_own_tensor, num_
     assert_same_updates(Text(depth=1), trained_weights(model), wanted)
 
 
-@pytest.mark.parametrize("options", [{}, {"microbatches": 1, "skip": True}], ids=["split", "whole"])
+@pytest.mark.parametrize("options", [{"microbatches": "auto"}, {}], ids=["split", "whole"])
 @pytest.mark.parametrize("update", ["neighbour", "delayed"])
 def test_what_a_loss_logs_arrives_once_for_each_batch(update, options, tmp_path):
     logs, schedule = through_trainer(Text(depth=1), classify, batches_of(0), tmp_path, update=update, **options)
     assert_skip([schedule])
-    assert (schedule.microbatches == 1) == bool(options)
+    assert (schedule.microbatches > 1) == bool(options)
     losses, twice = ([entry[name] for entry in logs if name in entry] for name in ("loss", "twice"))
     assert len(losses) == NUM_BATCHES
     assert twice == pytest.approx([2 * loss for loss in losses], rel=1e-4)

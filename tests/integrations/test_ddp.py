@@ -28,10 +28,9 @@ from wavelet.exchange import AllReduce
 from wavelet.integrations.accelerate import Waves
 from wavelet.integrations.lightning import WaveletDDPStrategy
 from wavelet.integrations.transformers import WaveletTrainer
-from wavelet.safety.state.module_changes import CALLS_DDP
 from wavelet.testing import as_large_model
 
-from .compare import ARGUMENTS, PREDICTED, reset_accelerate
+from .compare import ARGUMENTS, PREDICTED, SPLIT, reset_accelerate
 
 GROUP_SECONDS = 2345
 CASES = {}
@@ -176,7 +175,7 @@ def accelerate_evaluates_with_the_buffers_of_rank_0_under_an_asynchronous_rule()
                 assert_close(*accelerator.gather(loss_of(model.eval(), samples())[None]))
 
 
-@case(default={}, forced={"microbatches": 2}, late={"first_use": 2})
+@case(default={}, split=SPLIT, late={"first_use": 2})
 def second_model(first_use=0, **options):
     def train(in_waves):
         torch.manual_seed(0)
@@ -195,7 +194,7 @@ def second_model(first_use=0, **options):
                     waves.backward(batch) if in_waves else accelerator.backward(loss(head, batch))
                     optimizer.step()
                     optimizer.zero_grad()
-                assert not in_waves or (waves.engine.schedule.reason == CALLS_DDP.text) == (number >= first_use)
+                assert not in_waves or ("DistributedDataParallel" in waves.engine.schedule.reason) == bool(options)
         return both.state_dict(), calls
 
     assert_close(train(True), train(False))
@@ -209,9 +208,9 @@ def engine_with_ddp_outside_its_model():
         wavelet.Wavelet(model, sgd(model), lambda model, x: loss_of(model, teacher(x)), budget="1GiB") as engine,
     ):
         engine.backward(batches()[0])
-    with wavelet.Wavelet(model, None, lambda model, x: loss_of(model, torch.no_grad()(teacher)(x))) as engine:
+    with wavelet.Wavelet(model, None, lambda model, x: loss_of(model, torch.no_grad()(teacher)(x)), **SPLIT) as engine:
         engine.backward(batches()[0])
-        assert engine.schedule.reason.startswith("the gradient check passed"), "this call involves no other rank"
+        assert engine.schedule.microbatches > 1, "this call involves no other rank"
 
 
 @case()

@@ -12,6 +12,7 @@ pytest.importorskip("trl")
 
 import sentence_transformers
 import tokenizers
+import torch
 import transformers
 import trl
 from datasets import Dataset
@@ -21,9 +22,9 @@ from sentence_transformers.sentence_transformer import losses
 
 from tests.exchange.ranks import command
 from wavelet.batch import cost
-from wavelet.integrations.transformers import patch_trainers
+from wavelet.integrations.transformers import WaveletMixin, patch_trainers
 
-from .compare import ARGUMENTS, PREDICTED, assert_trains_alike
+from .compare import ARGUMENTS, PREDICTED, SPLIT, assert_trains_alike
 
 SIZES = {"vocab_size": 32, "hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
 WORDS = ["<pad>", "<eos>", *(f"w{number}" for number in range(30))]
@@ -61,7 +62,7 @@ def reference():
     return {"ref_model": llama()}
 
 
-def compare(folder, name, data, more=dict, options=None, **arguments):
+def compare(folder, name, data, more=dict, options=SPLIT, **arguments):
     def make(kind):
         model = llama(transformers.LlamaForSequenceClassification) if name == "Reward" else llama()
         config = getattr(trl, f"{name}Config")(str(folder), **ARGUMENTS, **arguments)
@@ -97,8 +98,8 @@ def test_dpo_with_lora(tmp_path):
 
 
 def test_dpo_with_lora_skips_in_whole_batches_under_checkpointing(tmp_path):
-    data, whole = rows(21, "prompt", "chosen", "rejected"), {"microbatches": 1, "skip": True}
-    schedules = compare(tmp_path, "DPO", data, lora, whole, gradient_checkpointing=True)
+    data = rows(21, "prompt", "chosen", "rejected")
+    schedules = compare(tmp_path, "DPO", data, lora, {}, gradient_checkpointing=True)
     assert all(each.computed < 1 for each in schedules)
 
 
@@ -117,6 +118,7 @@ def on_ranks(folder):
         data = rows(48, *columns)
         with mock.patch.object(cost, "MAX_MICROBATCHES", 2 + 2 * int(os.environ["RANK"])):
             schedules = compare(folder, name, data, more, dataloader_drop_last=True)
+        schedules += compare(folder, name, data, more, {}, dataloader_drop_last=True)
         assert all(each.computed < 1 for each in schedules), name
 
 
@@ -130,14 +132,21 @@ def test_an_asynchronous_rule_does_not_separate_pairs(tmp_path):
         compare(tmp_path, "Reward", rows(2, "chosen", "rejected"), options=PREDICTED)
 
 
-def test_audits_change_neither_the_training_nor_the_metrics(tmp_path):
-    schedules = compare(tmp_path, "DPO", rows(16, "prompt", "chosen", "rejected"), reference, {"audit": 1})
-    assert [each.audit.batch for each in schedules] == list(range(len(schedules)))
-    assert all(each.microbatches > 1 for each in schedules)
+@pytest.mark.parametrize(
+    ("name", "columns", "more"),
+    [("SFT", ("prompt", "completion"), lora), ("DPO", ("prompt", "chosen", "rejected"), reference)],
+)
+def test_by_default_the_loss_runs_once_for_each_batch_which_skips(tmp_path, name, columns, more):
+    kind = getattr(trl, f"{name}Trainer")
+    with mock.patch.object(kind, "compute_loss", autospec=True, side_effect=kind.compute_loss) as loss:
+        schedules = compare(tmp_path, name, rows(24, *columns), more, {})
+    of_wavelet = [isinstance(call.args[0], WaveletMixin) for call in loss.call_args_list]
+    assert of_wavelet == [False] * 3 + [True] * 3
+    assert all(each.microbatches == 1 and each.computed < 1 for each in schedules)
 
 
 @pytest.mark.parametrize("name", ["GRPO", "RLOO"])
-def test_the_completions_of_a_prompt_share_it(tmp_path, name):
+def test_trainers_that_generate_their_batches(tmp_path, name):
     def reward(completions, **_):
         return [float(each.count("1")) for each in completions]
 
@@ -152,7 +161,7 @@ def test_the_completions_of_a_prompt_share_it(tmp_path, name):
         beta=0.0,  # which needs no reference model
         epsilon=1e-4,  # so that tokens are clipped in each second step, which the logged ratios show
     )
-    assert all("shared prefixes" in each.rewritten for each in schedules)
+    assert all(each.is_optimized for each in schedules)
     assert name == "RLOO" or all(each.microbatches > 1 for each in schedules)
 
 
@@ -193,10 +202,10 @@ def test_an_asynchronous_rule_refuses_sentence_transformers_by_name(tmp_path, na
         ("CachedMultipleNegativesRankingLoss", False),
     ],
 )
-def test_sentence_transformers(tmp_path, loss, splits):
+@pytest.mark.parametrize("options", [{}, SPLIT], ids=["whole", "split"])
+def test_sentence_transformers(tmp_path, loss, splits, options):
     transformers.set_seed(0)
-    rate = 0.1 if loss.startswith("Cached") else 0.0  # it replays its masks, so it must get torch's own
-    config = transformers.BertConfig(**SIZES, hidden_dropout_prob=rate, attention_probs_dropout_prob=rate)
+    config = transformers.BertConfig(**SIZES, hidden_dropout_prob=0.0, attention_probs_dropout_prob=0.0)
     transformers.BertModel(config).save_pretrained(tmp_path)
     tokenizer().save_pretrained(tmp_path)
 
@@ -206,8 +215,27 @@ def test_sentence_transformers(tmp_path, loss, splits):
         data = rows(14, "one", "other", label=[0.0, 1.0] * 7)
         return kind(model=model, args=arguments, train_dataset=data, loss=getattr(losses, loss)(model))
 
-    schedules = assert_trains_alike(sentence_transformers.SentenceTransformerTrainer, make)
-    assert {each.microbatches > 1 for each in schedules} == {splits}
+    schedules = assert_trains_alike(sentence_transformers.SentenceTransformerTrainer, make, options)
+    assert {each.microbatches > 1 for each in schedules} == {splits and bool(options)}
+
+
+def test_a_cached_loss_gets_the_same_dropout_masks_in_both_of_its_passes(tmp_path):
+    transformers.BertModel(transformers.BertConfig(**SIZES)).save_pretrained(tmp_path)
+    tokenizer().save_pretrained(tmp_path)
+    model = sentence_transformers.SentenceTransformer(str(tmp_path), device="cpu", local_files_only=True)
+    arguments = sentence_transformers.SentenceTransformerTrainingArguments(str(tmp_path), **ARGUMENTS)
+    trainer = sentence_transformers.SentenceTransformerTrainer(
+        model, arguments, rows(8, "one", "other"), loss=losses.CachedMultipleNegativesRankingLoss(model)
+    )
+    passes = {False: [], True: []}
+    model.register_forward_hook(
+        lambda _, __, output: passes[torch.is_grad_enabled()].append(output["sentence_embedding"].detach().clone())
+    )
+    with patch_trainers() as patch:
+        trainer.train()
+    assert len(passes[True]) == 2
+    torch.testing.assert_close(passes[False], passes[True])
+    assert "fast dropout" in patch.last_schedule.rewritten
 
 
 def test_a_cross_encoder_skips_the_padding_that_its_loss_makes(tmp_path):

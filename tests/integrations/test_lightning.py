@@ -17,14 +17,13 @@ from torchmetrics.classification import MulticlassAccuracy
 
 import wavelet
 from tests.exchange.ranks import command
-from tests.optimizations.skipping.test_features import real_positions, series
 from tests.support import models
 from tests.support.texts import assert_close
 from wavelet.batch import cost
 from wavelet.integrations import pytorch_lightning as other_name
 from wavelet.integrations.lightning import WaveletDDPStrategy, WaveletStrategy
 
-from .compare import PREDICTED, assert_close_weights, assert_same_logs, weights_of
+from .compare import PREDICTED, SPLIT, assert_close_weights, assert_same_logs, weights_of
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*does not have many workers")
 
@@ -101,7 +100,7 @@ def test_the_mean_of_an_epoch_counts_samples(tmp_path, count):
         "enable_model_summary": False,
         "enable_checkpointing": False,
     }
-    made = Trainer(accelerator="cpu", strategy=WaveletStrategy(), max_epochs=1, callbacks=[logged], **quiet)
+    made = Trainer(accelerator="cpu", strategy=WaveletStrategy(**SPLIT), max_epochs=1, callbacks=[logged], **quiet)
     made.fit(Logs(), DataLoader(loader(count).dataset, batch_size=7))
     assert logged.found[0]["mean_epoch"] == pytest.approx(
         loader(count).dataset.tensors[0].sum(1).mean().item(), rel=1e-4
@@ -483,9 +482,9 @@ class Watches(Callback):
             self.schedules.append(engine.schedule)
 
 
-def compare(folder, kind, *, callbacks=list, options=None, devices=1, **arguments):
+def compare(folder, kind, *, callbacks=list, options=SPLIT, devices=1, **arguments):
     """Compare the weights, and what each batch logs and returns, with unmodified Lightning; return the schedules."""
-    strategy = (WaveletStrategy if devices == 1 else WaveletDDPStrategy)(**options or {})
+    strategy = (WaveletStrategy if devices == 1 else WaveletDDPStrategy)(**options)
     modules, watches = (kind(), kind()), (Watches(), Watches())
     for each, module, watch in zip(("auto", strategy), modules, watches, strict=True):
         fitted(folder, each, module, callbacks=[watch, *callbacks()], devices=devices, **arguments)
@@ -538,20 +537,22 @@ class UsesMetricLater(Logs):
 
 @pytest.mark.parametrize("kind", [UsesClosure, KeepsGradients, Skips, UsesMetricLater])
 def test_unusual_modules_train_as_in_lightning(tmp_path, kind):
+    assert compare(tmp_path, kind, options={}, max_epochs=1)
+
+
+@pytest.mark.parametrize("kind", [UsesClosure, KeepsGradients, Skips])
+def test_they_do_so_in_microbatches_too(tmp_path, kind):
     assert compare(tmp_path, kind, max_epochs=1)[0].microbatches > 1
 
 
-def test_audits_change_neither_the_training_nor_the_logs(tmp_path):
-    schedules = compare(tmp_path, Logs, options={"audit": 1})
-    assert [schedule.audit.batch for schedule in schedules] == list(range(len(schedules)))
 
 
 def test_measurements_for_a_budget_are_not_logged(tmp_path):
     assert compare(tmp_path, UsesMetricLater, options={"budget": "8GiB"})
 
 
-def test_a_step_that_keeps_a_list_gets_whole_batches(tmp_path):
-    assert "outputs" in compare(tmp_path, Classifier)[-1].reason
+def test_a_step_that_keeps_a_list_has_an_entry_for_each_batch(tmp_path):
+    assert compare(tmp_path, Classifier, options={})
 
 
 class Manual(Logs):
@@ -565,7 +566,7 @@ class Manual(Logs):
 
 def test_manual_optimization_runs_without_an_engine(tmp_path):
     with pytest.warns(UserWarning, match="manual optimization"):
-        assert not compare(tmp_path, Manual)
+        assert not compare(tmp_path, Manual, options={})
 
 
 @pytest.mark.parametrize("last", range(1, 9))
@@ -587,7 +588,7 @@ def test_the_other_import_name_with_every_size_of_last_batch(last):
         configure_optimizers = Logs.configure_optimizers
 
     modules = Sums(), Sums(), Sums()
-    for strategy, module in zip(("auto", other_name.WaveletStrategy()), modules[1:], strict=True):
+    for strategy, module in zip(("auto", other_name.WaveletStrategy(**SPLIT)), modules[1:], strict=True):
         pytorch_lightning.Trainer(accelerator="cpu", strategy=strategy, max_epochs=1, barebones=True).fit(
             module, loader(8 + last)
         )
@@ -610,9 +611,10 @@ def on_ranks(folder):
     cost.MIN_WORK = 0
     first, *_ = compare(folder, Logs, devices=2, accumulate_grad_batches=2)
     assert first.microbatches > 1, first
+    compare(folder, Logs, devices=2, options={}, accumulate_grad_batches=2)
     compare(folder, Logs, devices=2, options={"exchange": "LocalSGD(period=1)"})
-    compare(folder, Manual, devices=2)
-    compare(folder, Normalizes, devices=2, callbacks=weight_averaging)
+    compare(folder, Manual, devices=2, options={})
+    compare(folder, Normalizes, devices=2, options={}, callbacks=weight_averaging)
     rank, found = int(os.environ["RANK"]), []
     for saved in (None, f"{folder}/epoch=0.ckpt"):
         module = Classifier(dropout=0.2)
@@ -633,30 +635,3 @@ def test_two_ranks_have_the_same_weights_and_resume_bitwise(tmp_path):
     for other in (second, resumed, also):
         models.assert_same(first, other)
     models.assert_same(apart, the_other)
-
-
-class OnFeatures(LightningModule):
-    """It passes no mask to any module, and keeps its losses."""
-
-    def __init__(self):
-        super().__init__()
-        torch.manual_seed(0)
-        self.net, self.losses = nn.Sequential(nn.Linear(6, 16), nn.Tanh(), nn.Linear(16, 1)), []
-
-    def training_step(self, batch):
-        loss = self.net(batch["features"])[real_positions(batch)].square().mean()
-        self.losses.append(loss.detach())
-        return loss
-
-    def configure_optimizers(self):
-        return torch.optim.SGD(self.parameters(), 0.1)
-
-
-def test_a_step_that_keeps_its_losses_skips_padded_features():
-    quiet = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False)
-    ours, plain, strategy = OnFeatures(), OnFeatures(), WaveletStrategy()
-    for module, chosen in ((ours, strategy), (plain, "auto")):
-        trainer = Trainer(max_epochs=1, strategy=chosen, accelerator="cpu", **quiet)
-        trainer.fit(module, DataLoader(list(map(series, range(3))), batch_size=None))
-    torch.testing.assert_close(ours.losses, plain.losses)
-    assert strategy.last_schedule.computed < 1

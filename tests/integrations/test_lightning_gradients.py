@@ -7,16 +7,14 @@ from lightning.pytorch.plugins import MixedPrecision, Precision
 from lightning.pytorch.utilities import grad_norm
 from torch import nn
 
-import wavelet
 from tests.exchange.ranks import command
-from tests.support.logs import Log
 from tests.support.texts import path_of
 from wavelet.batch import cost
 from wavelet.integrations.lightning import WaveletStrategy
 
 from . import test_user_state as on_texts
-from .compare import PREDICTED
-from .test_lightning import Logs, OnlyLogs, compare, fitted
+from .compare import PREDICTED, SPLIT
+from .test_lightning import Logs, compare, fitted
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*does not have many workers")
 
@@ -46,35 +44,33 @@ def reading(read, base=Logs):
     return Reads
 
 
-@pytest.mark.filterwarnings("ignore:the loss reads the .grad:wavelet.ScheduleWarning")
 @pytest.mark.parametrize("accumulate", [1, 2])
 @pytest.mark.parametrize("read", [by_attribute, by_function, by_package, by_clipping])
 def test_the_step_finds_the_last_gradients(tmp_path, read, accumulate):
-    assert compare(tmp_path, reading(read), accumulate_grad_batches=accumulate, max_epochs=1)[0].microbatches > 1
+    assert compare(tmp_path, reading(read), options={}, accumulate_grad_batches=accumulate, max_epochs=1)
 
 
 @pytest.mark.usefixtures("large_models")
-@pytest.mark.parametrize("options", [{"audit": 1}, {"budget": "8GiB"}], ids=["audits", "budget"])
+@pytest.mark.parametrize("options", [{}, {"audit": 1}], ids=["default", "audits"])
 @pytest.mark.parametrize("read", [by_package, by_clipping])
 def test_a_whole_batch_finds_them_and_still_skips(tmp_path, read, options):
     schedule = on_texts.compare(on_texts.through_lightning, tmp_path, options, kind=reading(read, on_texts.Module))
     assert path_of(schedule) == "whole skipping"
 
 
-def test_a_step_that_does_not_name_them_runs_without_their_memory(tmp_path):
-    module, found = Logs(), Log()
+def test_microbatches_run_without_their_memory(tmp_path):
+    module, found = Logs(), {}
     weight = module.net[0].weight
-    probe = compile("weight.grad is None", "probe", "eval")  # which Wavelet cannot read
-    module.net.register_forward_hook(lambda *_: found.append(eval(probe, {"weight": weight})))
-    fitted(tmp_path, WaveletStrategy(waves=1), module, max_epochs=1, limit_val_batches=0)
-    assert list(found) == [True] * 6
+
+    def look(*_):
+        if not module.trainer.strategy.engine.checking:
+            found.setdefault(module.global_step, weight.grad)
+
+    module.net.register_forward_hook(look)
+    fitted(tmp_path, WaveletStrategy(**SPLIT), module, max_epochs=1, limit_val_batches=0)
+    assert list(found.values()) == [None] * 6
 
 
-def test_options_that_hide_them_say_so(tmp_path):
-    with pytest.warns(UserWarning, match="training_step finds no gradients"):
-        fitted(tmp_path, WaveletStrategy(**PREDICTED), reading(by_package)(), max_steps=1)
-    with pytest.warns(wavelet.ScheduleWarning, match="does not find the last update's gradients"):
-        fitted(tmp_path, WaveletStrategy(microbatches=2), reading(by_package, OnlyLogs)(), max_steps=1)
 
 
 def test_an_optimizer_may_keep_a_part_of_them_in_its_zero_grad(tmp_path):
@@ -122,15 +118,16 @@ class OnlyScales(MixedPrecision):
 
 @pytest.mark.parametrize("accumulate", [1, 3])
 @pytest.mark.parametrize("place", ["module", "callback", "plugin", "scaler"])
-def test_a_loss_that_is_changed_before_its_backward_changes_the_gradient(tmp_path, place, accumulate):
+@pytest.mark.parametrize("options", [{}, SPLIT], ids=["whole", "split"])
+def test_a_loss_that_is_changed_before_its_backward_changes_the_gradient(tmp_path, place, accumulate, options):
     arguments = {
         "module": {"kind": SquaresLoss},
         "callback": {"kind": Logs, "callbacks": lambda: [ChangesLoss()]},
         "plugin": {"kind": Logs, "plugins": HalvesLoss()},
         "scaler": {"kind": SquaresLoss, "plugins": OnlyScales("16-mixed", "cpu", torch.amp.GradScaler("cpu", 0.5))},
     }
-    schedules = compare(tmp_path, **arguments[place], accumulate_grad_batches=accumulate, max_epochs=1)
-    assert all(schedule.microbatches > 1 for schedule in schedules)
+    schedules = compare(tmp_path, **arguments[place], options=options, accumulate_grad_batches=accumulate, max_epochs=1)
+    assert {schedule.microbatches > 1 for schedule in schedules} == {bool(options)}
 
 
 @pytest.mark.parametrize(("kind", "plugin"), [(SquaresLoss, Precision), (Logs, HalvesLoss)])
@@ -151,10 +148,9 @@ def on_ranks(folder):
         )
         assert any(schedule.microbatches > 1 for schedule in schedules), schedules
     compare(folder, Logs, devices=2, callbacks=lambda: [ChangesOnly()], options={"exchange": "LocalSGD(period=1)"})
-    options = {"budget": "8GiB", "audit": 2}
-    *_, last = compare(folder, Logs, devices=2, callbacks=lambda: [ChangesLoss()], options=options)
-    assert last.audit.batch > 0, last
-    assert compare(folder, reading(by_function), devices=2)
+    for options in ({}, {"budget": "8GiB"}):
+        compare(folder, Logs, devices=2, callbacks=lambda: [ChangesLoss()], options=options)
+    assert compare(folder, reading(by_function), devices=2, options={})
 
 
 @pytest.mark.distributed

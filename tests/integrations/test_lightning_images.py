@@ -18,7 +18,6 @@ NUM_BATCHES = 6
 with_both_norms = pytest.mark.parametrize(
     "norm", [lambda: nn.BatchNorm2d(32), lambda: nn.GroupNorm(4, 32)], ids=["BatchNorm", "GroupNorm"]
 )
-"""The first keeps batches whole without any check, and the second allows microbatches."""
 
 
 class Denoiser(LightningModule):
@@ -30,7 +29,7 @@ class Denoiser(LightningModule):
         self.error = MeanSquaredError()  # which views its arguments as vectors
         self.several = MetricCollection([MeanAbsoluteError(), MeanSquaredError()])
         self.history = CatMetric()
-        self.confusion = MulticlassConfusionMatrix(400)  # too large for a snapshot to copy
+        self.confusion = MulticlassConfusionMatrix(400)
         self.logs, self.results, self.schedules = [], [], []
 
     def on_train_batch_end(self, result, *_):
@@ -45,12 +44,12 @@ class Denoiser(LightningModule):
         return [(module.update_count, module.metric_state) for module in self.modules() if isinstance(module, Metric)]
 
 
-def compare(kind, norm, **options):
+def compare(kind, norm):
     """Return for each batch whether it has had the kernels."""
     quiet = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False)
     start, plain, ours = kind(norm), kind(norm), kind(norm)
     loader = DataLoader(torch.randn(NUM_BATCHES * 4, 3, 8, 8), batch_size=4)
-    for module, strategy in ((plain, "auto"), (ours, WaveletStrategy(**options))):
+    for module, strategy in ((plain, "auto"), (ours, WaveletStrategy())):
         Trainer(accelerator="cpu", strategy=strategy, max_epochs=1, **quiet).fit(module, loader)
     assert_close_weights(*map(weights_of, (start, plain, ours)))
     assert_same_logs(plain.logs, ours.logs)
@@ -97,9 +96,8 @@ def test_a_step_that_uses_the_value_of_a_metric_keeps_the_kernels(use, norm):
 
 @with_both_norms
 @pytest.mark.parametrize("use", ["product", "large state"])
-@pytest.mark.parametrize(("first_step", "audit"), [(1, "auto"), (3, "auto"), (3, 1)])
-def test_so_does_one_that_begins_to_use_it_later(first_step, audit, use, norm):
-    assert compare(using(USES[use], first_step), norm, audit=audit)[-1]
+def test_so_does_one_that_begins_to_use_it_later(use, norm):
+    assert all(compare(using(USES[use], first_step=3), norm))
 
 
 @with_both_norms

@@ -7,7 +7,7 @@ from transformers import Trainer
 import wavelet
 from wavelet.integrations.transformers import WaveletMixin, WaveletTrainer
 
-from .compare import PREDICTED, assert_close_weights, weights_of
+from .compare import PREDICTED, SPLIT, assert_close_weights, weights_of
 from .test_transformers import SecondBackward, classes, classifier, trainer
 
 
@@ -45,14 +45,25 @@ def make(kind, folder, options=None):
 
 @pytest.mark.parametrize("derive", [below, above])
 @pytest.mark.parametrize("step", [CallsTheAccelerator, CallsBackward])
-def test_a_step_that_bypasses_wavelet_trains_as_before_and_says_so_once(tmp_path, step, derive):
+def test_a_step_with_its_own_backward_skips_its_padding(tmp_path, step, derive):
     plain, made = make(type("Plain", (step, Trainer), {}), tmp_path), make(derive(step), tmp_path)
+    start = weights_of(plain.model)
+    plain.train()
+    made.train()
+    assert made.last_schedule.computed < 1
+    assert_close_weights(start, weights_of(plain.model), weights_of(made.model))
+
+
+@pytest.mark.parametrize("derive", [below, above])
+@pytest.mark.parametrize("step", [CallsTheAccelerator, CallsBackward])
+def test_it_gets_no_microbatches_and_is_told_so_once(tmp_path, step, derive):
+    plain, made = make(type("Plain", (step, Trainer), {}), tmp_path), make(derive(step), tmp_path, SPLIT)
     start = weights_of(plain.model)
     plain.train()
     with pytest.warns(wavelet.ScheduleWarning, match="move its code into compute_loss") as caught:
         made.train()
     assert [warning.category for warning in caught].count(wavelet.ScheduleWarning) == 1
-    assert "own training_step" in made.last_schedule.reason
+    assert made.last_schedule.microbatches == 1
     assert_close_weights(start, weights_of(plain.model), weights_of(made.model))
 
 
@@ -68,14 +79,12 @@ def test_a_step_that_skips_a_batch_bypasses_nothing(tmp_path):
     made = make(below(SkipsEveryOtherBatch), tmp_path, {"budget": "1GiB"})
     made.train()
     assert made.state.global_step == 3
-    assert "own training_step" not in made.last_schedule.reason
 
 
 def test_a_budget_warns_of_a_second_backward(tmp_path):
     made = make(below(SecondBackward), tmp_path, {"budget": "1GiB"})
     with pytest.warns(wavelet.BudgetWarning, match="does not bound the further backward"):
         made.train()
-    assert "own training_step" not in made.last_schedule.reason
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from wavelet.integrations.accelerate import Waves
 from wavelet.integrations.lightning import WaveletStrategy
 from wavelet.integrations.schedule_log import NUM_BATCHES_TO_REPEAT, ScheduleLog
 from wavelet.integrations.transformers import WaveletTrainer
-from wavelet.waves.schedules.schedule import Audit, Schedule
+from wavelet.waves.schedules.schedule import Schedule
 
 from .compare import PREDICTED
 from .test_accelerate import epoch, prepared
@@ -76,12 +76,12 @@ def test_a_module_that_loses_the_fast_path_gets_no_more_lines_once_its_schedule_
     assert last not in of_first_batch
 
 
-def test_shares_errors_and_audits_are_no_change(capsys):
-    log, audited = ScheduleLog(), replace(SPLIT, audit=Audit(8, 1e-7))
-    for schedule in (SPLIT, replace(SPLIT, computed=0.4), replace(SPLIT, reason="it differs by 0.002"), audited):
+def test_shares_and_errors_are_no_change(capsys):
+    log, last = ScheduleLog(), replace(SPLIT, reason="it differs by 0.002")
+    for schedule in (SPLIT, replace(SPLIT, computed=0.4), last):
         log.note(schedule)
     assert lines(capsys) == [f"Wavelet: {SPLIT}"]
-    assert log.last is audited
+    assert log.last is last
 
 
 def test_an_earlier_schedule_is_logged_again_once_it_stays(capsys):

@@ -5,7 +5,6 @@ from unittest import mock
 import pytest
 from transformers import Trainer, TrainerCallback
 
-import wavelet
 from wavelet.integrations.transformers import WaveletTrainer, patch_trainers
 
 from .compare import PREDICTED, assert_close_weights, assert_same_logs, weights_of
@@ -99,10 +98,12 @@ def test_a_trainers_own_attribute_is_not_overwritten(tmp_path):
     assert (made.engine, made.state.global_step) == ("for generating", 3)
 
 
-def test_a_library_whose_step_bypasses_wavelet_gives_the_reason(tmp_path):
-    with patch_trainers() as patch, pytest.warns(wavelet.ScheduleWarning):
-        trained(type("Own", (CallsTheAccelerator, Trainer), {}), tmp_path)
-    assert "own training_step" in patch.last_schedule.reason
+def test_a_library_whose_step_runs_its_own_backward_skips_its_padding(tmp_path):
+    kind = type("Own", (CallsTheAccelerator, Trainer), {})
+    plain = trained(kind, tmp_path)
+    with patch_trainers() as patch:
+        assert_trained_alike(plain, trained(kind, tmp_path))
+    assert patch.last_schedule.computed < 1
 
 
 def test_a_wrong_option_patches_nothing():

@@ -2,7 +2,6 @@
 
 import math
 import os
-from copy import deepcopy
 
 import peft
 import pytest
@@ -24,7 +23,7 @@ from tests.support import models
 from wavelet.batch import cost
 from wavelet.integrations.transformers import WaveletTrainer
 
-from .compare import ARGUMENTS, PREDICTED, assert_trains_alike, weights_of
+from .compare import ARGUMENTS, PREDICTED, SPLIT, assert_trains_alike, weights_of
 
 IGNORED = -100
 
@@ -243,7 +242,7 @@ def compare(folder, model, data, *bases, options=None, **arguments):
 @pytest.mark.ci_cases("1", "3", "8")
 @pytest.mark.parametrize("last", range(1, 9))
 def test_every_size_of_last_batch(tmp_path, last):
-    first, _ = compare(tmp_path, classifier, classes(8 + last))
+    first, _ = compare(tmp_path, classifier, classes(8 + last), options=SPLIT)
     assert (first.name, first.trimmed) == ("tick-tock", True)
 
 
@@ -266,8 +265,11 @@ def with_lora():
     ],
     ids=["tokens", "smoothing", "clipping", "schedule-free", "lora"],
 )
-def test_the_trainers_arguments_hold(tmp_path, model, data, arguments):
-    assert all(each.microbatches > 1 for each in compare(tmp_path, model, data(), **arguments))
+@pytest.mark.parametrize("options", [{}, SPLIT], ids=["whole", "split"])
+def test_the_trainers_arguments_hold(tmp_path, model, data, arguments, options):
+    schedules = compare(tmp_path, model, data(), options=options, **arguments)
+    assert {each.microbatches > 1 for each in schedules} == {bool(options)}
+    assert all(each.is_optimized for each in schedules)
 
 
 def test_seq2seq(tmp_path):
@@ -293,30 +295,26 @@ def test_seq2seq(tmp_path):
 
 @pytest.mark.parametrize("base", [Weighted, MakesItsOwn])
 def test_a_loss_logs_once_per_batch(tmp_path, base):
-    assert compare(tmp_path, classifier, classes(24), base)[-1].microbatches > 1
+    assert compare(tmp_path, classifier, classes(24), base, options=SPLIT)[-1].microbatches > 1
 
 
-class Counts:
-    calls = 0
-
-    def compute_loss(self, *args, **kwargs):
-        self.calls += 1
-        return super().compute_loss(*args, **kwargs) / self.calls
 
 
-@pytest.mark.parametrize("options", [{}, {"budget": "8GiB"}])
-def test_a_loss_that_changes_the_trainer_gets_whole_batches(tmp_path, options):
-    assert "changes 'trainer.calls'" in compare(tmp_path, classifier, classes(24), Counts, options=options)[-1].reason
 
 
 def test_a_forced_split_keeps_the_scale_of_a_summed_loss(tmp_path):
     class Remembers:
         def compute_loss(self, model, inputs, **kwargs):
-            model.last = inputs["labels"]
+            model.num_calls += 1
             return super().compute_loss(model, inputs, **kwargs)
 
+    def counting():
+        model = language_model()
+        model.register_buffer("num_calls", torch.zeros(()))
+        return model
+
     with pytest.warns(UserWarning, match="microbatches=2 was asked for"):
-        assert compare(tmp_path, language_model, texts(16), Remembers, options={"microbatches": 2})[0].microbatches == 2
+        assert compare(tmp_path, counting, texts(16), Remembers, options={"microbatches": 2})[0].microbatches == 2
 
 
 class SecondBackward:
@@ -327,7 +325,7 @@ class SecondBackward:
 
 
 def test_a_training_step_may_run_a_second_backward(tmp_path):
-    assert compare(tmp_path, classifier, classes(16), SecondBackward)[0].microbatches > 1
+    assert compare(tmp_path, classifier, classes(16), SecondBackward, options=SPLIT)[0].microbatches > 1
 
 
 def test_batch_norm_and_gradient_hooks_get_whole_batches(tmp_path):
@@ -335,8 +333,8 @@ def test_batch_norm_and_gradient_hooks_get_whole_batches(tmp_path):
         def on_train_begin(self, args, state, control, model, **_):
             model.classifier.weight.register_hook(lambda gradient: gradient.clamp(min=0))
 
-    assert "BatchNorm" in compare(tmp_path, Normalises, classes(16))[0].reason
-    assert "hook" in compare(tmp_path, classifier, classes(16), callbacks=[Clamps()])[0].reason
+    assert "BatchNorm" in compare(tmp_path, Normalises, classes(16), options=SPLIT)[0].reason
+    assert "hook" in compare(tmp_path, classifier, classes(16), options=SPLIT, callbacks=[Clamps()])[0].reason
 
 
 @pytest.mark.parametrize("options", [{}, PREDICTED])
@@ -400,7 +398,8 @@ def on_ranks(folder):
     cost.MIN_WORK = 0
     # The Trainer of transformers 4.57 loads the optimizer's state to "cpu:0", which torch does not know.
     torch.serialization.register_package(0, lambda _: None, lambda storage, tag: storage if tag == "cpu:0" else None)
-    assert compare(folder, language_model, texts(), gradient_accumulation_steps=2)[0].microbatches > 1
+    assert compare(folder, language_model, texts(), options=SPLIT, gradient_accumulation_steps=2)[0].microbatches > 1
+    assert compare(folder, classifier, classes(32), gradient_accumulation_steps=2)[0].computed < 1
     compare(folder, classifier, classes(32), SecondBackward)
     found = []
     for number, options in enumerate([{}, PREDICTED]):
@@ -427,57 +426,3 @@ def on_ranks(folder):
 def test_two_ranks_train_as_ddp_does_and_resume_bitwise(tmp_path):
     command(tmp_path, function=on_ranks)
     models.assert_same(*(torch.load(tmp_path / f"{rank}.pt") for rank in range(2)))
-
-
-def with_batch_norm():
-    torch.manual_seed(0)
-    return transformers.ResNetForImageClassification(
-        transformers.ResNetConfig(embedding_size=4, hidden_sizes=[8], depths=[1], num_labels=3)
-    )
-
-
-def pictures(count=44):
-    generator = torch.Generator().manual_seed(1)
-    return [{"pixel_values": torch.randn(3, 16, 16, generator=generator), "labels": at % 3} for at in range(count)]
-
-
-class LooksBetweenBatches(TrainerCallback):
-    def on_substep_end(self, *_, model, **__):
-        assert all(parameter.grad is not None for parameter in model.parameters())
-
-
-class LogsEachStep(Trainer):
-    def training_step(self, *args, **kwargs):
-        loss = super().training_step(*args, **kwargs)
-        assert loss.item() > 0
-        return loss
-
-
-class FollowsTheTokenCount(Trainer):
-    def compute_loss(self, *args, **kwargs):
-        return super().compute_loss(*args, **kwargs) / (1 + self.state.num_input_tokens_seen / 10_000)
-
-
-@pytest.mark.parametrize(
-    ("kind", "given", "options", "overlaps"),
-    [
-        (Trainer, {}, {}, [2, 2, 4, 2]),
-        (Trainer, {"callbacks": [LooksBetweenBatches]}, {}, [1] * 4),
-        (LogsEachStep, {}, {}, [1] * 4),
-        (Trainer, {}, {"microbatches": 1}, [1] * 4),
-        (FollowsTheTokenCount, {"include_num_input_tokens_seen": True}, {}, [1] * 4),
-        (Trainer, {"accelerator_config": {"gradient_accumulation_kwargs": {"sync_each_batch": True}}}, {}, [1] * 4),
-    ],
-    ids=["default", "callback", "own step", "one call of the loss", "counted tokens", "sync_each_batch"],
-)
-def test_accumulated_batches_overlap_unless_code_runs_between_them(
-    tmp_path, large_models, kind, given, options, overlaps
-):
-    """Each epoch has an update of four batches and one of two."""
-
-    def make(kind):
-        arguments = {"gradient_accumulation_steps": 4, "optim": "sgd", "learning_rate": 0.1}
-        return trainer(kind, tmp_path, with_batch_norm(), pictures(), **deepcopy(given), **arguments)
-
-    schedules = assert_trains_alike(kind, make, {"channels_last": False, **options})
-    assert [schedule.batches for schedule in schedules] == overlaps

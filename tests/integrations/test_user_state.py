@@ -1,4 +1,6 @@
-"""Through each tool, the user's state and logs are those of the tool alone, although the loss is called more often."""
+"""Through each tool, the user's code runs once for each batch, and its state and logs are those of the tool alone."""
+
+from contextlib import nullcontext
 
 import lightning
 import pytest
@@ -11,17 +13,18 @@ from transformers import Trainer, TrainerCallback, TrainingArguments
 from tests.support.texts import WORDS, Text, assert_close, path_of, pooled, texts
 from wavelet.integrations.accelerate import Waves
 from wavelet.integrations.lightning import WaveletStrategy
+from wavelet.integrations.schedule_log import ScheduleLog
 from wavelet.integrations.transformers import WaveletMixin, WaveletTrainer
 
-from .compare import ARGUMENTS, assert_same_logs, assert_trains_alike
+from .compare import ARGUMENTS, SPLIT, assert_same_logs, assert_trains_alike
 from .test_transformers import classes, classifier, trainer
 
 pytestmark = pytest.mark.usefixtures("large_models")
-STEPS, NEW_LINE_AT = 4, 2
+STEPS, SCALED_FROM = 4, 2
 
 
 class Annealing:
-    """A helper object that counts, and from one step on keeps a running scale with a line of torch that is new."""
+    """A helper object that counts, and from one step on keeps a running scale."""
 
     def __init__(self):
         self.steps, self.scale = 0, 1.0
@@ -29,7 +32,7 @@ class Annealing:
     def loss(self, model, batch):
         loss = F.cross_entropy(pooled(model, batch), batch["classes"])
         self.steps += 1
-        if self.steps > NEW_LINE_AT:
+        if self.steps > SCALED_FROM:
             self.scale = 0.5 * self.scale + 0.5 * loss.abs().item()
         return loss * min(1, self.steps / 10) / self.scale
 
@@ -89,6 +92,17 @@ def through_accelerate(model, helper, options, folder):
     return [], waves and waves.last_schedule
 
 
+def through_accelerates_own_backward(model, helper, options, folder):
+    accelerator = Accelerator(cpu=True)
+    model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), lr=0.3))
+    with nullcontext() if options is None else Waves(accelerator, model, optimizer, **options) as waves:
+        for seed in range(STEPS):
+            accelerator.backward(helper.loss(model, texts(seed)))
+            optimizer.step()
+            optimizer.zero_grad()
+    return [], waves and waves.last_schedule
+
+
 def compare(train, folder, options=None, **arguments):
     models, helpers = (Text(depth=1), Text(depth=1)), (Annealing(), Annealing())
     wanted_logs, _ = train(models[0], helpers[0], None, folder, **arguments)
@@ -99,16 +113,26 @@ def compare(train, folder, options=None, **arguments):
     return schedule
 
 
-@pytest.mark.parametrize("train", [through_trainer, through_lightning, through_accelerate])
-def test_a_helper_object_advances_once_for_each_batch_which_still_skips(train, tmp_path):
-    schedule = compare(train, tmp_path)
-    assert path_of(schedule) == "whole skipping"
-    assert schedule.audit.batch == NEW_LINE_AT, "an attempt was abandoned"
-    assert "the loss changes" in schedule.reason
+@pytest.mark.parametrize(
+    "train", [through_trainer, through_lightning, through_accelerate, through_accelerates_own_backward]
+)
+def test_the_users_code_runs_once_for_each_batch_and_skips_from_the_first(train, tmp_path, monkeypatch):
+    calls, schedules = [], []
+    monkeypatch.setattr(ScheduleLog, "note", lambda _, schedule: schedules.append(schedule))
+    plain, ours = Text(depth=1), Text(depth=1)
+    ours.register_forward_pre_hook(lambda *_: calls.append(len(schedules)))
+    wanted, found = Annealing(), Annealing()
+    wanted_logs, _ = train(plain, wanted, None, tmp_path)
+    logs, _ = train(ours, found, {}, tmp_path)
+    assert calls == list(range(STEPS))
+    assert (found.steps, found.scale) == (STEPS, pytest.approx(wanted.scale))
+    assert_close(list(ours.parameters()), list(plain.parameters()))
+    assert_same_logs(wanted_logs, logs)
+    assert list(map(path_of, schedules)) == ["whole skipping"] * STEPS
 
 
 @pytest.mark.parametrize("kind", [WaveletTrainer, type("InWaves", (WaveletMixin, Trainer), {})])
-def test_a_function_that_the_trainers_own_loss_calls_is_reached(kind, tmp_path):
+def test_a_function_that_the_trainers_own_loss_calls_runs_once_for_each_batch(kind, tmp_path):
     def loss(outputs, labels, num_items_in_batch=None):
         sizes.append(len(labels))
         return F.cross_entropy(outputs.logits, labels)
@@ -177,14 +201,6 @@ def test_a_learning_rate_that_the_step_decays_does_so_once_for_each_batch(kind, 
     assert path_of(compare(through_lightning, tmp_path, kind=kind)) == "whole skipping"
 
 
-def test_it_does_so_under_an_asynchronous_rule_too(tmp_path):
-    class LogsRate(DecaysThroughModule):
-        def on_train_epoch_end(self):
-            self.log("rate", self.optimizers().param_groups[0]["lr"])
-
-    (logs,), schedule = through_lightning(Text(depth=1), Annealing(), {"update": "neighbour"}, tmp_path, kind=LogsRate)
-    assert logs["rate"] == pytest.approx(0.3 * 0.5**STEPS)
-    assert schedule.computed < 1
 
 
 @pytest.mark.parametrize(
@@ -220,7 +236,7 @@ def test_a_callback_of_the_trainer_may_unfreeze_a_wholly_frozen_model(tmp_path):
         optimizers = torch.optim.SGD(model.parameters(), 0.3), None
         return kind(model, arguments, train_dataset=classes(16), callbacks=[Unfreezes], optimizers=optimizers)
 
-    assert path_of(assert_trains_alike(Trainer, make)[0]) == "split skipping"
+    assert path_of(assert_trains_alike(Trainer, make)[0]) == "whole skipping"
 
 
 class Measures(Module):
@@ -235,13 +251,13 @@ class Measures(Module):
 
 
 @pytest.mark.parametrize(
-    ("options", "path"), [({}, "split skipping"), ({"microbatches": 1, "skip": True}, "whole skipping")]
+    ("options", "path"), [(SPLIT, "split skipping"), ({}, "whole skipping")]
 )
 def test_metrics_allow_skipping_and_a_value_is_logged_as_it_was_at_the_call(options, path, tmp_path):
     assert path_of(compare(through_lightning, tmp_path, options, kind=Measures)) == path
 
 
-@pytest.mark.parametrize("options", [{}, {"microbatches": 1, "skip": True}], ids=["split", "whole"])
+@pytest.mark.parametrize("options", [SPLIT, {}], ids=["split", "whole"])
 def test_a_step_may_return_the_value_of_a_metric(options, tmp_path):
     class Returns(Module):
         def training_step(self, batch, index):
@@ -265,10 +281,9 @@ def test_the_reason_names_a_metric_whose_value_the_step_uses(use, tmp_path):
             scores = pooled(self.model, batch)
             return F.cross_entropy(scores, batch["classes"]) * (2 - use(self.accuracy(scores, batch["classes"])))
 
-    assert "the step uses the value of a metric" in compare(through_lightning, tmp_path, kind=UsesMetric).reason
+    assert "the step uses the value of a metric" in compare(through_lightning, tmp_path, SPLIT, kind=UsesMetric).reason
 
 
-@pytest.mark.parametrize("first_step", [0, 3])
 @pytest.mark.parametrize(
     "read",
     [
@@ -279,23 +294,23 @@ def test_the_reason_names_a_metric_whose_value_the_step_uses(use, tmp_path):
     ids=["state", "count", "logged state"],
 )
 @pytest.mark.filterwarnings("ignore:You called `self.log")
-def test_a_step_that_reads_the_state_of_a_metric_finds_its_update_there(read, first_step, tmp_path):
+def test_a_step_that_reads_the_state_of_a_metric_finds_its_update_there(read, tmp_path):
     class ReadsState(Module):
         def training_step(self, batch, index):
             scores = pooled(self.model, batch)
             self.accuracy.update(scores, batch["classes"])
-            return F.cross_entropy(scores, batch["classes"]) / (1 + (read(self) if index >= first_step else 0))
+            return F.cross_entropy(scores, batch["classes"]) / (1 + read(self))
 
-    assert "the step uses the value of a metric" in compare(through_lightning, tmp_path, kind=ReadsState).reason
+    assert "the step uses the value of a metric" in compare(through_lightning, tmp_path, SPLIT, kind=ReadsState).reason
 
 
-def test_an_abandoned_attempt_leaves_no_edit_in_the_batch(tmp_path):
+def test_a_step_edits_its_batch_once(tmp_path):
     class Edits(Module):
         def training_step(self, batch, index):
             batch["classes"] = (batch["classes"] + 1) % WORDS
             return super().training_step(batch, index)
 
-    assert compare(through_lightning, tmp_path, kind=Edits).audit.batch == NEW_LINE_AT
+    assert path_of(compare(through_lightning, tmp_path, kind=Edits)) == "whole skipping"
 
 
 def test_lightning_zeroes_what_a_backward_inside_the_step_has_left(tmp_path):
@@ -304,4 +319,4 @@ def test_lightning_zeroes_what_a_backward_inside_the_step_has_left(tmp_path):
             pooled(self.model, batch).sum().backward()
             return super().training_step(batch, index)
 
-    assert "backward of its own" in compare(through_lightning, tmp_path, kind=Probes).reason
+    assert path_of(compare(through_lightning, tmp_path, kind=Probes)) == "whole skipping"

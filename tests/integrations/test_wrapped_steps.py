@@ -1,7 +1,6 @@
 """Wrappers and patches around the Trainer's step see each batch run inside them, and its log counts each batch."""
 
 import functools
-from unittest import mock
 
 import pytest
 import torch
@@ -9,15 +8,14 @@ import transformers
 from transformers import Trainer, TrainerCallback
 
 import wavelet
-from wavelet.integrations.gradient import ToolGradient
-from wavelet.integrations.trainer_steps import only_passes_on
 
-from .compare import assert_trains_alike
-from .test_transformers import IGNORED, classes, classifier, pictures, trainer, with_batch_norm
+from .compare import SPLIT, assert_trains_alike
+from .test_transformers import IGNORED, classes, classifier, trainer
 
 pytestmark = pytest.mark.usefixtures("large_models")
 ARGUMENTS = {"gradient_accumulation_steps": 3, "optim": "sgd", "learning_rate": 0.1, "num_train_epochs": 1}
 PLAIN_STEP = Trainer.training_step
+whole_and_split = pytest.mark.parametrize("options", [{}, SPLIT], ids=["whole", "split"])
 
 
 def with_shifted_weights(step, model):
@@ -60,32 +58,29 @@ def around_the_inputs(made, monkeypatch):
     made._prepare_inputs = prepare
 
 
-def passing_on(made, monkeypatch):
-    monkeypatch.setattr(Trainer, "training_step", lambda *args, **kwargs: PLAIN_STEP(*args, **kwargs))  # noqa: PLW0108
 
 
-def compare(folder, change, monkeypatch, model=with_batch_norm, data=lambda: pictures(48)):
+def compare(folder, change, monkeypatch, options):
     def make(kind):
-        made = trainer(kind, folder, model(), data(), **ARGUMENTS)
+        made = trainer(kind, folder, classifier(), classes(), **ARGUMENTS)
         change(made, monkeypatch)
         return made
 
-    return assert_trains_alike(Trainer, make, {"channels_last": False})
+    return assert_trains_alike(Trainer, make, options)[-1]
 
 
-@pytest.mark.parametrize(
-    ("change", "batches"),
-    [(on_the_instance, 1), (from_a_callback, 1), (on_the_class, 1), (around_the_inputs, 1), (passing_on, 3)],
-)
-def test_batches_overlap_only_past_what_passes_the_call_on(tmp_path, monkeypatch, change, batches):
-    assert compare(tmp_path, change, monkeypatch)[-1].batches == batches
+@whole_and_split
+@pytest.mark.parametrize("change", [on_the_instance, from_a_callback, on_the_class, around_the_inputs])
+def test_a_batch_runs_inside_the_wrapper_and_still_skips(tmp_path, monkeypatch, change, options):
+    schedule = compare(tmp_path, change, monkeypatch, options)
+    assert schedule.computed < 1
+    assert (schedule.microbatches > 1) == bool(options)
 
 
-def test_a_patched_step_still_skips(tmp_path, monkeypatch):
-    assert compare(tmp_path, on_the_class, monkeypatch, classifier, classes)[-1].computed < 1
 
 
-def test_a_loss_that_a_callback_wraps_is_the_one_that_runs(tmp_path, monkeypatch):
+@whole_and_split
+def test_a_loss_that_a_callback_wraps_is_the_one_that_runs(tmp_path, monkeypatch, options):
     def change(made, _):
         class Wraps(TrainerCallback):
             def on_train_begin(self, *_, **__):
@@ -94,7 +89,7 @@ def test_a_loss_that_a_callback_wraps_is_the_one_that_runs(tmp_path, monkeypatch
 
         made.add_callback(Wraps())
 
-    assert compare(tmp_path, change, monkeypatch, classifier, classes)[-1].computed < 1
+    assert compare(tmp_path, change, monkeypatch, options).computed < 1
 
 
 def test_a_wrapper_around_the_backward_gets_the_real_loss_and_gradient(tmp_path, monkeypatch):
@@ -106,31 +101,11 @@ def test_a_wrapper_around_the_backward_gets_the_real_loss_and_gradient(tmp_path,
         plain = made.accelerator.backward
         made.accelerator.backward = backward
 
+    assert compare(tmp_path, change, monkeypatch, {}).computed < 1
     with pytest.warns(wavelet.ScheduleWarning, match="a wrapper around accelerator.backward"):
-        compare(tmp_path, change, monkeypatch, classifier, classes)
+        compare(tmp_path, change, monkeypatch, SPLIT)
 
 
-def test_what_does_more_than_pass_the_call_on():
-    def scales(*args):
-        return 2 * PLAIN_STEP(*args)
-
-    def calls_another(*args, before=print):
-        before()
-        return PLAIN_STEP(*args)
-
-    def surrounds(*args, context=None):
-        with context:
-            return PLAIN_STEP(*args)
-
-    class Own(Trainer):
-        def training_step(self, *args):
-            return super().training_step(*args)
-
-        def _prepare_inputs(self, *args):
-            return super()._prepare_inputs(*args).copy()
-
-    functions = scales, calls_another, surrounds, Own._prepare_inputs, Own.training_step
-    assert [only_passes_on(function.__code__) for function in functions] == [False] * 4 + [True]
 
 
 @pytest.mark.parametrize("logging_steps", [1, 2])
@@ -145,22 +120,4 @@ def test_only_the_batch_whose_loss_is_nan_is_left_out_of_the_log(tmp_path, loggi
             kind, tmp_path, model, data, per_device_train_batch_size=1, logging_steps=logging_steps, **ARGUMENTS
         )
 
-    with mock.patch.object(ToolGradient, "backward_many", autospec=True, side_effect=ToolGradient.backward_many) as spy:
-        assert_trains_alike(Trainer, make)
-    assert spy.called, "the batches of an update were reported together"
-
-
-def test_overlapping_batches_do_not_share_the_nodes_that_accumulate_gradients(tmp_path, monkeypatch):
-    """On a GPU each such node stays on the stream where it was made, which would tie the two streams together."""
-
-    def change(made, _):
-        def note(module, inputs, output):
-            node = output.grad_fn.next_functions[0][0]
-            is_shared.append("seen" in node.metadata)
-            node.metadata["seen"] = True
-
-        made.model.classifier[1].register_forward_hook(note)
-
-    is_shared = []
-    assert compare(tmp_path, change, monkeypatch, data=lambda: pictures(72))[-1].batches == 3
-    assert is_shared[-3:] == [False] * 3
+    assert_trains_alike(Trainer, make)

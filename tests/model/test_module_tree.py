@@ -6,7 +6,7 @@ from torch import nn
 from torch.nn.utils import parametrize
 
 from wavelet.model.module_tree import ModuleTree
-from wavelet.safety.state.snapshot import Snapshot
+from wavelet.model.snapshot import Snapshot
 
 
 def model():

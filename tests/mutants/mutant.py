@@ -32,18 +32,6 @@ class Mutant(NamedTuple):
         return source.replace(self.snippet, self.replacement)
 
 
-class Exemption(NamedTuple):
-    """A refusal site that does not protect the gradient.
-
-    Args:
-        file: relative to the package.
-        snippet: text at the site that occurs exactly once in the file.
-        reason: why the gradient is right without it.
-    """
-
-    file: str
-    snippet: str
-    reason: str
 
 
 def source_of(file):

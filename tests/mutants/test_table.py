@@ -9,14 +9,10 @@ import pytest
 from tests.support.processes import completed
 
 from .mutant import ROOT, Mutant, source_of
-from .sites import refusal_sites, sites_in
-from .table import EXEMPTIONS, MUTANTS
+from .table import MUTANTS
 from .validity import defect_of
 
 
-@pytest.fixture(scope="module")
-def sites():
-    return refusal_sites()
 
 
 def test_each_mutant_has_its_own_name():
@@ -43,31 +39,10 @@ def test_each_named_test_exists():
     assert process.returncode == 0, process.stderr or process.stdout
 
 
-def test_each_refusal_site_has_a_mutant_or_an_exemption(sites):
-    entries = (*MUTANTS, *EXEMPTIONS)
-    missing = [f"{site.file}:{site.line}: {site.code}" for site in sites if not any(map(site.is_touched_by, entries))]
-    assert not missing, "\n".join(["Add a mutant or an exemption to tests/mutants/table for", *missing])
 
 
-def test_each_exemption_names_a_refusal_site(sites):
-    assert not [entry for entry in EXEMPTIONS if not any(site.is_touched_by(entry) for site in sites)]
 
 
-@pytest.mark.parametrize(
-    ("code", "count"),
-    [
-        ("raise Refused('why')", 1),
-        ("raise failure", 1),
-        ("self._ledger.stop('why')", 1),
-        ("alarms.add(is_used, partial(ledger.note, 'why'))", 1),
-        ("with noticing(partial(self.ledger.forgo, 'why')): pass", 1),
-        ("self._require_unshared(values)", 1),
-        ("raise ValueError('why')", 0),
-        ("self._reuse.stop()", 0),
-    ],
-)
-def test_what_counts_as_a_refusal_site(code, count):
-    assert len(list(sites_in("example.py", ast.parse(code), {"Refused"}))) == count
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,6 @@ from torch.utils.checkpoint import checkpoint
 from .torch_versions import unfused_attention
 
 WORDS = 23
-WITHDRAWN = "ignore:the gradient check passed at batch .* but fails:wavelet.ScheduleWarning"
-"""A filter for tests in which some losses stop adding up, and every batch is compared with the plain loop anyway."""
 
 
 class Layer(nn.Module):

@@ -8,7 +8,7 @@ import torch
 import transformers
 
 import wavelet
-from tests.optimizations.skipping import test_quantized as layers
+from tests.tape import test_quantized as layers
 from tests.support.processes import started
 from wavelet.testing import as_large_model
 

@@ -87,7 +87,6 @@ def test_random_sleeps_and_a_resume_change_no_bit(case):
 @pytest.mark.ci_cases("0-backward", "1-forward", "3-*")
 @pytest.mark.parametrize("where", ["forward", "backward"])
 @pytest.mark.parametrize("microbatch", range(4))
-@pytest.mark.without_audits("the failing hook is a new line, for which the batch would be repeated before it fails")
 def test_an_error_reaches_the_caller_and_loses_nothing_else(where, microbatch):
     found = []
     for at in (-1, 4 + microbatch):

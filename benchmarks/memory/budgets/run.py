@@ -102,13 +102,12 @@ class BudgetedJob:
             if self.engine is None:
                 self.accumulate(samples, size)
             else:
-                planning -= self.engine.runtime.check_seconds
+                planning -= self.engine.runtime.rehearsals.seconds
                 self.engine.step(self.job.loader.collate_fn(samples))
-                planning += self.engine.runtime.check_seconds
+                planning += self.engine.runtime.rehearsals.seconds
                 plan = self.engine.plan
                 found = {
                     "schedule": str(self.engine.schedule),
-                    "audit": self.engine.schedule.audit,
                     "planning_seconds": planning,
                     "promised_mib": (plan.baseline_bytes + plan.budget_bytes) // MIB,
                     "predicted_seconds": count / plan.samples_per_second,

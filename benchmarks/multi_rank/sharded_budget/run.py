@@ -180,12 +180,11 @@ def measure(folder: str, path: str, rate: str | None, rounds: int, batch_size: i
     about = {"batch_size": batch_size, "microbatches": count, "budget_bytes": budget, "first_step_bytes": first_peak}
     about["gradient_error"] = max(scripts.gather(float((found - wanted).norm() / wanted.norm())))
     del found, wanted
-    step(systems[OURS])  # The first update is followed by an audit. The time of all checks is reported apart.
+    step(systems[OURS])  # This step is the first with the optimizer's state, and is no round.
     systems[VANILLA] = pipeline(both, targets, ScheduleGPipe, 1)
     systems["1F1B"], about["pipeline_trials"] = fastest_pipeline(both, targets, needed // 2)
     rows = take_turns(systems, rounds, lambda name, number: step(systems[name]))
-    about |= {"check_seconds": engine.runtime.check_seconds, "schedule": str(engine.schedule)}
-    about["audit"] = engine.schedule.audit
+    about |= {"check_seconds": engine.runtime.rehearsals.seconds, "schedule": str(engine.schedule)}
     harness.store_case(path, rate or "unlimited link", {**harness.conditions(), **about, "rows": rows})
     engine.close()
 

@@ -128,7 +128,6 @@ def train(case: SyncCase, pretrained: Job, batches: list[Batch], buckets: list[f
     else:
         with WavesLoop(job, exchange=case.exchange).engine as engine:
             result = timed_run(engine.step, engine.flush, batches)
-            result["check_seconds"] = max(scripts.gather(engine.runtime.check_seconds))
             result["schedule"] = str(engine.schedule)
     checksums = scripts.gather(int(parameters_to_vector(job.model.parameters()).view(torch.int32).sum()))
     assert len(set(checksums)) == 1, f"{case} has left the ranks with different weights"

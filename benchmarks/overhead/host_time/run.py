@@ -40,7 +40,7 @@ from helpers.harness import call, conditions, read_results, run_script, store
 CORES = 8, 16, 64
 HOST_ROUNDS = 30
 WARM_UP = 4
-"""These steps hold the checks and the first audits."""
+"""In these steps the tape and the allocator settle."""
 DECODERS = "distilgpt2", "completion", "lora", "preference"
 ENCODERS = "minilm", "distilbert", "distilbert-unpadded", "masked", "contrastive"
 NARROW = "minilm", "contrastive", "lora"

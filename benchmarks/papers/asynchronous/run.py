@@ -31,19 +31,16 @@ NUM_THREADS = torch.get_num_threads()
 NUM_TEXTS = 32
 """MiniLM's batch, as in the other benchmarks."""
 NUM_STEPS = 4
-"""Of a turn, and of the warm-up, into which the first checks and audits fall."""
+"""Of a turn, and of the warm-up, into which the check of an asynchronous rule falls."""
 
 
 def seconds_for_a_batch(engine: Wavelet, batches: Sequence[Any]) -> float:
-    """Time a turn, and repeat it if it has had a check or an audit. Those come at growing distances."""
+    """Time a turn."""
     torch.set_num_threads(NUM_THREADS)  # an asynchronous engine that is still open has left only one wave's share
-    while True:
-        num_checks, started = engine.runtime.num_checks, time.perf_counter()
-        for batch in batches:
-            engine.step(batch)
-        seconds = time.perf_counter() - started
-        if engine.runtime.num_checks == num_checks:
-            return seconds / len(batches)
+    started = time.perf_counter()
+    for batch in batches:
+        engine.step(batch)
+    return (time.perf_counter() - started) / len(batches)
 
 
 def measure(folder: str, num_rounds: int) -> dict[str, list[float]]:

@@ -14,7 +14,7 @@ from helpers import harness
 from papers.two_hosts import timeline
 from papers.two_hosts.link import AdjustableLink
 from papers.two_hosts.models import training_of
-from papers.two_hosts.systems import Accumulating, groups_for, measure_turn, step_trimmed, without_checks
+from papers.two_hosts.systems import Accumulating, groups_for, measure_turn, step_trimmed
 from wavelet.devices.allocator import give_back
 from wavelet.planning.simulation.recorder import Recorder
 from wavelet.tools.bench.ddp import DdpLoop
@@ -104,8 +104,7 @@ class Experiment:
         self.result["groups"].append(group)
         for name, system in engines.items():
             if is_drawn and name in DRAWN_SYSTEMS:
-                record = partial(timeline.record, system, self._training.batches[:NUM_DRAWN])
-                self.result["timelines"][name] = without_checks(system, record)
+                self.result["timelines"][name] = timeline.record(system, self._training.batches[:NUM_DRAWN])
             self.result["schedules"][name] = str(system.engine.schedule)
             options = ENGINE_OPTIONS.get(name, {})
             if "exchange" in options:

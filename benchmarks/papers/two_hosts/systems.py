@@ -1,25 +1,22 @@
-"""What this benchmark adds to the systems of the waves' demo: variants of DDP, turns without checks, and groups."""
+"""What this benchmark adds to the systems of the waves' demo: variants of DDP, timed turns, and groups."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import nullcontext
 from typing import Any
 
 from wavelet.tools.bench.ddp import DdpLoop
 from wavelet.tools.bench.hosts import INTERFACE, link_sent_bytes
 from wavelet.tools.bench.paired.sorting import sorted_parts
-from wavelet.tools.bench.scripts import gather
 from wavelet.tools.bench.two_ranks.systems import RankSystem
 
 NUM_TRIMMED = 4
 """The microbatches of a DDP loop that trims its padding. More of them would be too small for fast products."""
-MAX_TRIES = 4
-"""Of a turn. Checks come at growing distances, so they do not fall into so many turns in a row."""
 BYTES_FOR_COPIES = 8.2e9
 """Of a rank. With 1.3 GB for the libraries and the activations, two ranks stay under 19 GB."""
 SHARED_COPIES = 5
-"""DDP's weights, momentum and buckets, and two for the gradients and audits of the system whose turn it is."""
+"""DDP's weights, momentum and buckets, and two for the gradients and temporaries of the system whose turn it is."""
 NUM_COPIES = {
     "neighbour": 7,
     "computing": 2,
@@ -49,28 +46,16 @@ def groups_for(model_bytes: int, names: Sequence[str] = USUAL) -> list[list[str]
     return groups
 
 
-def without_checks(system: RankSystem, measure: Callable[[], dict[str, Any]]) -> dict[str, Any]:
-    """Repeat a measurement until neither rank has had a check or an audit in it."""
-    for _ in range(MAX_TRIES):
-        before = system.num_checks
-        result = measure()
-        if not any(gather(system.num_checks > before)):
-            return result
-    raise RuntimeError(f"There was a check in each of {MAX_TRIES} turns in a row.")
 
 
 def measure_turn(system: RankSystem, batches: Sequence[Any]) -> dict[str, Any]:
     """Return the slower rank's seconds for a batch, each rank's steps, and the bytes sent for a batch."""
     # The same batches are in flight when the clock starts and when it stops.
     filling = [*batches, *batches][-system.num_filling :] if system.num_filling else []
-
-    def measure() -> dict[str, Any]:
-        sent_before = link_sent_bytes(INTERFACE)
-        turn = system.turn(filling, batches)
-        sent_bytes = (link_sent_bytes(INTERFACE) - sent_before) // len(turn.results)
-        return {"seconds": turn.seconds, "steps": turn.steps, "sent_bytes": sent_bytes}
-
-    return without_checks(system, measure)
+    sent_before = link_sent_bytes(INTERFACE)
+    turn = system.turn(filling, batches)
+    sent_bytes = (link_sent_bytes(INTERFACE) - sent_before) // len(turn.results)
+    return {"seconds": turn.seconds, "steps": turn.steps, "sent_bytes": sent_bytes}
 
 
 def step_trimmed(ddp: DdpLoop, batch: Any) -> None:

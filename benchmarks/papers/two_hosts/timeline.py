@@ -11,10 +11,10 @@ from unittest.mock import patch
 import torch
 import torch.distributed as dist
 
-from wavelet.engine.runner.attempts.attempt import Attempt
 from wavelet.exchange.transport.channel import Flight
 from wavelet.exchange.transport.transfer import Transfer
 from wavelet.tools.bench.two_ranks.systems import RankSystem
+from wavelet.waves.executor import Executor
 
 Span = tuple[float, float]
 
@@ -35,11 +35,12 @@ def record(system: RankSystem, batches: Sequence[Any]) -> dict[str, Any]:
     def now() -> float:
         return round(time.perf_counter() - origin, 4)
 
-    def recording(function: Callable[..., None], spans: list[Span]) -> Callable[..., None]:
-        def wrapper(*arguments: Any, **keywords: Any) -> None:
+    def recording(function: Callable[..., Any], spans: list[Span]) -> Callable[..., Any]:
+        def wrapper(*arguments: Any, **keywords: Any) -> Any:
             start = now()
-            function(*arguments, **keywords)
+            result = function(*arguments, **keywords)
             spans.append((start, now()))
+            return result
 
         return wrapper
 
@@ -57,7 +58,7 @@ def record(system: RankSystem, batches: Sequence[Any]) -> dict[str, Any]:
 
     with (
         ThreadPoolExecutor(1) as watcher,
-        patch.object(Attempt, "run", recording(Attempt.run, computing)),
+        patch.object(Executor, "run", recording(Executor.run, computing)),
         patch.object(torch, "_fused_sgd_", recording(torch._fused_sgd_, updating)),
         patch.object(Flight, "started", started),
         patch.object(Transfer, "__init__", start_and_watch),

@@ -4,7 +4,6 @@
 
 Four batches of two of the paper's models add up their gradients, with skipping and all kernels off. All rows take
 turns on the same model, with the pool allocator, which counts the peak beyond the weights and one gradient.
-Audits are off, since one would fall into a timed round.
 """
 
 from __future__ import annotations
@@ -52,7 +51,7 @@ def compare(name: str, size: Size, rounds: int) -> dict[str, Any]:
             engine.backward_many(batches)
         model.zero_grad()
 
-    with wavelet.Wavelet(model, None, loss_of, microbatches=1, audit=None) as engine:
+    with wavelet.Wavelet(model, None, loss_of, microbatches=1) as engine:
         systems = {PLAIN: PaperSystem(plainly, 4 * size.samples, model)}
         for margin in MARGINS:
             systems[f"margin {margin:g}"] = PaperSystem(partial(overlapped, margin), 4 * size.samples, model, engine)

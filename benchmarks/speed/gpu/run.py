@@ -2,8 +2,7 @@
 
     python benchmarks/speed/gpu/run.py
 
-The models have their real sizes, but only integers are computed, so the audit is taken to pass. It does for
-small models of the same families in the tests. Lengths are spread evenly over each job's range.
+The models have their real sizes, but only integers are computed. Lengths are spread evenly over each job's range.
 """
 
 from __future__ import annotations
@@ -13,7 +12,6 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
-from unittest import mock
 
 import peft
 import torch
@@ -21,7 +19,6 @@ import transformers
 from torch import Tensor, nn
 
 import wavelet
-from wavelet.engine.runner.audit import baseline
 from wavelet.tools.bench.provenance import provenance
 
 sys.path.insert(0, str(Path(__file__).parents[3]))
@@ -89,7 +86,7 @@ def counted(model: nn.Module, backward: Callable[[], object]) -> dict[str, int]:
 
 
 def study(job: GpuJob) -> dict[str, Any]:
-    """Return the counts of the plain loop, and of the engine in its first batch and in one without checks."""
+    """Return the counts of the plain loop, and of the engine with ``skip=True`` in its first batch and in its second."""
     with torch.device("meta"):
         model = job.make()
     model, batch = model.to_empty(device="cuda").train(), batch_of(job)
@@ -103,8 +100,7 @@ def study(job: GpuJob) -> dict[str, Any]:
         value.backward()
 
     found = {"job": job.name, "plain": counted(model, plain)}
-    passing = mock.patch.object(baseline, "differences", return_value={"gradient": 0.0})  # there are no values
-    with passing, wavelet.Wavelet(model, None, loss, autocast=job.autocast) as engine:
+    with wavelet.Wavelet(model, None, loss, autocast=job.autocast, skip=True) as engine:
         found["first"] = counted(model, lambda: engine.backward(batch))
         found["default"] = counted(model, lambda: engine.backward(batch))
     return found | {"schedule": str(engine.schedule)}

@@ -1,8 +1,8 @@
-"""What each kernel adds to the speed of the convolutional networks, and the memory of their steps between audits.
+"""What each kernel adds to the speed of the convolutional networks, and the memory of their steps.
 
 python benchmarks/speed/images/ingredients.py [--cases resnet50] [--rounds 6]
 
-One engine without audits trains on one batch, and does without each kernel in turn. Memory is the peak of the tensors
+One engine trains on one batch, and does without each kernel in turn. Memory is the peak of the tensors
 beyond the weights and the optimizer's state.
 """
 
@@ -22,7 +22,7 @@ import torch
 import wavelet
 from wavelet.devices.allocator import install_pool
 from wavelet.devices.convolutional import algorithms
-from wavelet.optimizations.kernels.convolutional import operators
+from wavelet.tape.images import convolution, normalization, pooling
 from wavelet.tools.bench.scripts import print_markdown, spread
 from wavelet.tools.bench.turns import speedups, take_turns
 from wavelet.tools.report.meters import added_bytes, seconds_of
@@ -42,7 +42,7 @@ def without_algorithm(kind: type) -> Any:
         chosen = algorithms.algorithm_for(*call)
         return algorithms.DirectSum if issubclass(chosen, kind) else chosen
 
-    return mock.patch.object(operators, "algorithm_for", choose)
+    return mock.patch.object(convolution, "algorithm_for", choose)
 
 
 def without_blocks() -> Any:
@@ -50,8 +50,12 @@ def without_blocks() -> Any:
     return mock.patch.object(algorithms, "_suits_blocks", lambda *_: False)
 
 
-def without_handler(name: str) -> Any:
-    return mock.patch.object(operators.ImageOperators, name, lambda *_, **__: None)
+def without_normalization() -> Any:
+    return mock.patch.object(normalization, "_normalize", lambda *_, **__: None)
+
+
+def without_pooling() -> Any:
+    return mock.patch.object(pooling, "has_two_layouts", lambda _: False)
 
 
 WITHOUT: dict[str, Callable[[], Any]] = {
@@ -59,8 +63,8 @@ WITHOUT: dict[str, Callable[[], Any]] = {
     "Blocks": without_blocks,
     "Products": partial(without_algorithm, algorithms.Pointwise),
     "Depthwise": partial(without_algorithm, algorithms.Depthwise),
-    "Normalization": partial(without_handler, "_start_normalization"),
-    "Pooling": partial(without_handler, "_max_pool"),
+    "Normalization": without_normalization,
+    "Pooling": without_pooling,
 }
 USED = {
     "resnet18": ("Winograd", "Blocks", "Products", "Normalization", "Pooling"),
@@ -77,7 +81,7 @@ def measure(case: str, rounds: int) -> dict[str, Any]:
     model, batch = job.build(), next(job.batches(1))
     peaks = {TUNED: added_bytes(lambda: job.loss(model, batch).backward(), CPU)}
     model.zero_grad()
-    with wavelet.Wavelet(model, sgd(model), job.loss, audit=None) as engine:
+    with wavelet.Wavelet(model, sgd(model), job.loss) as engine:
 
         def step(name: str) -> None:
             with WITHOUT.get(name, nullcontext)():

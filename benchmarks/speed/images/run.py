@@ -4,9 +4,8 @@ python benchmarks/speed/images/run.py [--cases resnet50 unet] [--rounds 6]
 python benchmarks/speed/images/run.py --cases trainer lightning ddp   # ResNet-18 through each
 python benchmarks/speed/images/run.py --cases                         # print the stored results
 
-Each system gets a fresh process and the same batches, and they take turns. The first turn has the audits or the
-compilation, and is no round. All peers have the pool allocator and fused SGD. After its last round, Wavelet makes the
-checks and audits of the remaining batches without training on them.
+Each system gets a fresh process and the same batches, and they take turns. The first turn has the warm-up or the
+compilation, and is no round. All peers have the pool allocator and fused SGD.
 
 On a processor with units for bfloat16, the systems of an own loop then take turns again under bf16 autocast, for a
 second table.
@@ -32,7 +31,7 @@ from wavelet.devices.allocator import install_pool
 from wavelet.tools.bench.bf16 import is_bf16_fast
 from wavelet.tools.bench.ddp import wrap_in_ddp
 from wavelet.tools.bench.paired.building import build_loop
-from wavelet.tools.bench.paired.named_loops import LOOPS, RUN_STEPS
+from wavelet.tools.bench.paired.named_loops import LOOPS
 from wavelet.tools.bench.scripts import print_markdown, spread
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
@@ -69,7 +68,7 @@ def own_loop(side: TrainerSide, job: ImageJob, autocast: torch.dtype | None = No
     if dist.is_initialized():
         model, run = wrap_in_ddp(model, "defaults"), job.batches(side.steps, seed=dist.get_rank())
     else:
-        run = job.batches(RUN_STEPS)
+        run = job.batches(side.steps)
     training = wavelet.Job(model, sgd(model), job.loss, [], samples_per_batch=job.batch_size, autocast=autocast)
     side.run(build_loop(LOOP_OF[side.name], training), run)
 

@@ -115,7 +115,7 @@ def accuracy_with(rates: str, untrained: PretrainedJob, num_epochs: int) -> floa
     pretrained, head = map(float, rates.split("/"))
     replace(job.default_rates, pretrained=pretrained, head=head).apply_to(job)
     set_seeds(job.seed)
-    with WavesLoop(job, audit=None) as loop:
+    with WavesLoop(job) as loop:
         for epoch in range(num_epochs):
             job.loader.sampler.set_epoch(epoch)
             for batch in job.loader:

@@ -3,8 +3,7 @@
 python benchmarks/speed/optimize/run.py [DATA] [--cases minilm resnet50] [--rounds 6]
 
 DATA holds the data files of the text jobs. Without it, the script prints the stored results. Each system gets a fresh
-process with the pool allocator and the same batches, and they take turns. The first three turns are no round, and the
-engine's rounds leave out its checks. For a text job, an engine with ``microbatches=1, skip=True`` gives the memory.
+process with the pool allocator and the same batches, and they take turns. The first three turns are no round.
 """
 
 from __future__ import annotations
@@ -13,7 +12,6 @@ import argparse
 import statistics
 import sys
 from collections.abc import Iterator, Mapping
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -35,13 +33,10 @@ from helpers.image_jobs import JOBS, SMALL, sgd
 from helpers.trainer_sides import TrainerSide, run_sides
 from speed.text import run as text
 
-TUNED, OPTIMIZED, ENGINE, UNSPLIT = "Tuned", "optimize", "Engine", "Unsplit engine"
-LOOP_OF = {
-    TUNED: LOOPS["tuned"],
-    OPTIMIZED: LOOPS["tuned"],
-    ENGINE: LOOPS["default"],
-    UNSPLIT: replace(LOOPS["default"], options={"microbatches": 1, "skip": True}),
-}
+TUNED, OPTIMIZED, ENGINE = "Tuned", "optimize", "Engine"
+UNSPLIT = "Unsplit engine"
+"""Only in results of 0.8.0, whose default engine split the batches of the text jobs."""
+LOOP_OF = {TUNED: LOOPS["tuned"], OPTIMIZED: LOOPS["tuned"], ENGINE: LOOPS["default"]}
 IMAGE_JOBS = JOBS | SMALL
 CASES = *text.CASES, *IMAGE_JOBS
 FIRST_TURNS = 3
@@ -70,17 +65,18 @@ def train(side: dict[str, Any], case: str) -> None:
 
 def measure(case: str, data: Path, rounds: int) -> dict[str, Any]:
     if case in IMAGE_JOBS:
-        names, steps_per_turn, turns_per_round = (TUNED, OPTIMIZED, ENGINE), IMAGE_JOBS[case].steps_per_turn, 1
+        steps_per_turn, turns_per_round = IMAGE_JOBS[case].steps_per_turn, 1
     else:
-        names, steps_per_turn, turns_per_round = tuple(LOOP_OF), 1, suite.JOBS[case].steps if case in suite.JOBS else 1
+        steps_per_turn, turns_per_round = 1, suite.JOBS[case].steps if case in suite.JOBS else 1
     reports = run_sides(
-        train, dict.fromkeys(names), data, FIRST_TURNS + rounds * turns_per_round, steps_per_turn, case=case
+        train, dict.fromkeys(LOOP_OF), data, FIRST_TURNS + rounds * turns_per_round, steps_per_turn, case=case
     )
     sizes = {"steps_per_turn": steps_per_turn, "first_turns": FIRST_TURNS, "turns_per_round": turns_per_round}
     return {"systems": {name: summary_of(turns, **sizes) for name, turns in reports.items()}}
 
 
-def print_table(title: str, jobs: Mapping[str, Systems], *, memory_of: str) -> None:
+def print_table(title: str, jobs: Mapping[str, Systems]) -> None:
+    memory_of = UNSPLIT if all(UNSPLIT in systems for systems in jobs.values()) else ENGINE
     rows, medians = [], []
     for name, systems in jobs.items():
         ours = systems[OPTIMIZED]
@@ -114,8 +110,8 @@ def main() -> None:
     for case in given.cases if given.data else ():
         harness.store_case(given.json, case, measure(case, given.data, given.rounds))
     stored = harness.read_cases(given.json)
-    for title, cases, memory_of in ("Text jobs", text.CASES, UNSPLIT), ("Image jobs", IMAGE_JOBS, ENGINE):
-        print_table(title, {name: stored[name]["systems"] for name in cases if name in stored}, memory_of=memory_of)
+    for title, cases in ("Text jobs", text.CASES), ("Image jobs", IMAGE_JOBS):
+        print_table(title, {name: stored[name]["systems"] for name in cases if name in stored})
 
 
 if __name__ == "__main__":

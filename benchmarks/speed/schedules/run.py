@@ -1,9 +1,9 @@
-"""The default's choice against each forced schedule, and against the default without each compiled kernel.
+"""The default against microbatches, and against the default without each compiled kernel.
 
 python benchmarks/speed/schedules/run.py DATA [--cases lora t5] [--json FILE]
 
 DATA holds the data files. The engines share one model and take turns on the same batches. A turn is one forward and
-backward, without the update, the checks and the audits. Memory is the peak of the tensors that it allocates.
+backward, without the update and the check of microbatches. Memory is the peak of the tensors that it allocates.
 On an AMD processor with AVX-512, a further column turns the matrix multiplication kernel off.
 """
 
@@ -26,7 +26,6 @@ from typing import Any
 import torch
 
 import wavelet
-from wavelet.decisions.refusal import Code, Feature, Refusal
 from wavelet.devices import allocator, num_samples
 from wavelet.jobs import FineTuning, load, suite
 from wavelet.jobs.pretrained import classification_loss, load_model, load_tokenizer
@@ -39,13 +38,11 @@ sys.path.insert(0, str(Path(__file__).parents[2]))
 from helpers.harness import read_cases, store_case
 
 T5, T5_BATCH_SIZE = "google-t5/t5-small", 16
-UNPACKED = "Unpacked attention"
 WAYS: dict[str, dict[str, Any]] = {
-    "Whole": {"microbatches": 1, "skip": True},
+    "Chosen microbatches": {"microbatches": "auto"},
     "2 microbatches": {"microbatches": 2},
     "4 microbatches": {"microbatches": 4},
-    "Only trimmed": {"skip": False},
-    UNPACKED: {},
+    "Only trimmed": {"microbatches": "auto", "skip": False},
     "Torch's attention": {"fast_attention": False},
     "Torch's products": {"fast_products": False},
 }
@@ -69,31 +66,23 @@ def model_loss_and_batches(name: str, data: str, count: int) -> tuple[Any, Any, 
 
 
 def can_be_split(model: Any, loss: Any, batch: Any) -> bool:
-    """Whether the loss passes the gradient check, which the default runs only where microbatches pay."""
-    with warnings.catch_warnings(), wavelet.Wavelet(model, None, loss, microbatches=2, audit=None) as engine:
+    """Whether the loss passes the check of microbatches."""
+    with warnings.catch_warnings(), wavelet.Wavelet(model, None, loss, microbatches=2) as engine:
         warnings.simplefilter("ignore", wavelet.ScheduleWarning)
         engine.backward(batch)
-        return any(verdict.evidence.weightings for verdict in engine.runtime.chooser.verdicts.values())
+        return any(finding.weightings for finding in engine.runtime.runner.chooser.findings.values())
 
 
 def is_alternative(options: dict[str, Any], default: Any, batch: Any, *, may_split: bool) -> bool:
     """Whether these options keep the gradient, and may run the batch in another way than the default has."""
     schedule = default.schedule
-    if not options:
-        return Feature.PACKED_ATTENTION.value in schedule.rewritten
     if "fast_attention" in options:
         return "fast attention" in schedule.rewritten
     if "fast_products" in options:
         return "fast products" in schedule.rewritten
-    return may_split and options.get("microbatches", 1) <= num_samples(batch)
+    return may_split and (options["microbatches"] == "auto" or options["microbatches"] <= num_samples(batch))
 
 
-def refuse_packed_attention(engine: Any) -> None:
-    """Make an engine give padded tensors to the attention kernel, for which it has no option."""
-    parts = engine.runtime.chooser.fast_paths.parts
-    usual = parts.refusals
-    refusal = Refusal(Code.NOT_FASTER, "the benchmark turns it off")
-    parts.refusals = lambda **conditions: {**usual(**conditions), Feature.PACKED_ATTENTION: refusal}
 
 
 def measure(name: str, data: str, rounds: int) -> dict[str, list[Any]]:
@@ -103,24 +92,21 @@ def measure(name: str, data: str, rounds: int) -> dict[str, list[Any]]:
         engine = engines[way]
         model.zero_grad()
         allocator.reset_peak()
-        resting, checks = allocator.pool_stats().allocated, engine.runtime.check_seconds
+        resting, checks = allocator.pool_stats().allocated, engine.runtime.rehearsals.seconds
         started = time.perf_counter()
         engine.backward(batches[number])
-        seconds = time.perf_counter() - started - (engine.runtime.check_seconds - checks)
-        assert way != UNPACKED or Feature.PACKED_ATTENTION.value not in engine.schedule.rewritten
+        seconds = time.perf_counter() - started - (engine.runtime.rehearsals.seconds - checks)
         return {"seconds": seconds, "bytes": allocator.pool_stats().peak - resting, "schedule": str(engine.schedule)}
 
     with ExitStack() as stack:
-        default = stack.enter_context(wavelet.Wavelet(model, None, loss, audit=None))
+        default = stack.enter_context(wavelet.Wavelet(model, None, loss))
         default.backward(first)
         engines: dict[str, Any] = {"Default": default}
         may_split = can_be_split(model, loss, first)
         for way, options in WAYS.items():
             if is_alternative(options, default, first, may_split=may_split):
-                engines[way] = stack.enter_context(wavelet.Wavelet(model, None, loss, audit=None, **options))
-                if way == UNPACKED:
-                    refuse_packed_attention(engines[way])
-                engines[way].backward(first)  # its checks would count in the memory of a turn
+                engines[way] = stack.enter_context(wavelet.Wavelet(model, None, loss, **options))
+                engines[way].backward(first)  # its check would count in the memory of a turn
         return take_turns(engines, rounds, turn)
 
 

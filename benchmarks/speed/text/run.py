@@ -3,9 +3,8 @@
 python benchmarks/speed/text/run.py [DATA] [--cases minilm lora] [--rounds 6]
 
 DATA holds the data files. Without it, the script prints the stored results. Each system gets a fresh process and the
-same batches, and they take turns step by step. The first two steps have the audits or the compilation, and are no
-round. All peers have fused AdamW and the pool allocator, and must reproduce the loss of the whole batch. After its
-last round, Wavelet makes the checks and audits of the remaining batches without training on them.
+same batches, and they take turns step by step. The first two steps have the warm-up or the compilation, and are no
+round. All peers have fused AdamW and the pool allocator, and must reproduce the loss of the whole batch.
 
 On a processor with units for bfloat16, all systems then take turns again under bf16 autocast, for a second table.
 """
@@ -30,7 +29,7 @@ from wavelet.jobs import FineTuning, Job, load, suite
 from wavelet.jobs.objectives import Batch
 from wavelet.tools.bench.bf16 import in_bf16, is_bf16_fast
 from wavelet.tools.bench.paired.building import NUM_TRIAL_BATCHES, build_loop, choose_num_parts
-from wavelet.tools.bench.paired.named_loops import LOOPS, RUN_STEPS
+from wavelet.tools.bench.paired.named_loops import LOOPS
 from wavelet.tools.bench.paired.sorting import Parts, PartsLoop, part_counts, whole
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
@@ -41,6 +40,7 @@ from helpers.best_peer import (
     AUTOCAST,
     COMMON_LOOPS,
     DEFAULT,
+    RUN_STEPS,
     Systems,
     autocast_of,
     print_tables,

@@ -4,7 +4,7 @@ python benchmarks/speed/trainers/run.py DATA [--cases trainer sft-lora] [--json 
 
 DATA is a folder with banking77-train.csv (PolyAI's Banking77) and gsm8k-test.jsonl (OpenAI's GSM8K). The models are
 pretrained and run on the CPU, in fp32 unless a case has TRL's defaults. The speech case needs espeak-ng. Both sides of
-a case get a fresh process and the same batches, and take turns. The first round, which includes the gradient check, is
+a case get a fresh process and the same batches, and take turns. The first round, which includes the warm-up, is
 reported apart from the others.
 """
 

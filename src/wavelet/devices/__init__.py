@@ -1,7 +1,7 @@
 """Hides the differences between the CPU and CUDA: streams, events, threads, random state, and moving a batch.
 
 The C++ kernels and their bindings belong here, in one folder for each family of operators, and so do the allocator and
-the free memory. `optimizations.kernels` decides when a forward uses such a kernel. Read `device.py` first.
+the free memory. The `tape` decides when a forward uses such a kernel. Read `device.py` first.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Turns batches into updates, with one runner and two drivers, and evaluates them.
 
-`runner` computes one batch and keeps it right. The drivers `synchronous` (the default) and `asynchronous` decide what
+`runner` computes the gradient of one batch. The drivers `synchronous` (the default) and `asynchronous` decide what
 happens between batches. The public classes and their options are defined here. Read `wavelet.py` first.
 """
 

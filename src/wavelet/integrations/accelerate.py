@@ -10,13 +10,10 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn.parameter import is_lazy
 
 from wavelet._utils._torch.optimizers import as_step_of
 from wavelet._utils._torch.wrappers import JOIN, broadcast_buffers_if_due, only_ddp_can
 from wavelet._utils.attributes import replaced_attributes
-from wavelet.batch.cost import elements_of, is_tiny
-from wavelet.devices.allocator import MemoryReuse
 from wavelet.engine import Wavelet
 from wavelet.engine.common.options import LossFunction
 from wavelet.engine.optimizers import optimizer_step
@@ -41,8 +38,9 @@ _OF_THE_FORWARD = ("budget", "plan", "blocks", "autocast", "compile")
 class Waves:
     """Lets Wavelet run the backward of an Accelerate loop. Clipping and the optimizer step stay in the loop.
 
-    A loss that the loop has computed cannot be split any more. For microbatches, pass ``loss`` and call
-    ``waves.backward(batch)`` in place of the forward and ``accelerator.backward``.
+    Inside the block the model skips its padding and has the fast kernels. A loss that the loop has computed cannot be
+    split any more, so for microbatches pass ``loss``, and call ``waves.backward(batch)`` in place of the forward and
+    ``accelerator.backward``.
 
     Args:
         accelerator: The loop's ``Accelerator``.
@@ -198,7 +196,7 @@ class Waves:
         if model is not self._model:
             stack.enter_context(replaced_attributes(self._model, forward=partial(self._forward, self._model.forward)))
         if self._loss is None:
-            self._watch_forwards(model, stack)
+            stack.enter_context(model.register_forward_pre_hook(self._note_inputs, with_kwargs=True))
         stack.enter_context(replaced_attributes(self._accelerator, backward=self._backward))
         stack.enter_context(replaced_attributes(self._optimizer, step=as_step_of(self._optimizer, self._step)))
         return self._gradient.engine
@@ -231,17 +229,8 @@ class Waves:
             self._has_given_way = True
         return True
 
-    def _watch_forwards(self, model: nn.Module, stack: ExitStack) -> None:
-        reuse, size = MemoryReuse(), sum(weight.numel() for weight in model.parameters() if not is_lazy(weight))
-
-        def before(_: nn.Module, *inputs: Any) -> None:
-            self._inputs = inputs
-            # The engine would start its allocator only after the first forward, whose memory it then could not reuse.
-            if self._accelerator.device.type == "cpu" and not is_tiny(size, elements_of(inputs)):
-                reuse.start()
-
-        stack.callback(reuse.stop)
-        stack.enter_context(model.register_forward_pre_hook(before, with_kwargs=True))
+    def _note_inputs(self, _: nn.Module, *inputs: Any) -> None:
+        self._inputs = inputs
 
     def _compute(self, batch: Any, compute: Any) -> Any:
         scale = scale_of(self._plain_backward, self._accelerator.device)

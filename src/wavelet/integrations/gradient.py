@@ -92,7 +92,7 @@ class ToolGradient:
 
     Attributes:
         runner: The engine's runner.
-        is_forced: Whether the user has asked for microbatches even if the gradient check fails.
+        is_forced: Whether the user has asked for microbatches even if the check fails.
     """
 
     def __init__(

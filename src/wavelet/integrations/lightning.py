@@ -13,7 +13,8 @@ with needing(__name__, "wavelet-train[lightning]"):
 class WaveletStrategy(SingleDeviceMixin, SingleDeviceStrategy):
     """Lets Wavelet compute the gradients on one device. Keyword arguments go to `wavelet.Wavelet`.
 
-    ``training_step`` runs for each microbatch. ``self.log`` and the module's torchmetrics see the whole batch, once.
+    ``training_step`` runs once for each batch, unless the options ask for microbatches or a budget. Even then
+    ``self.log`` and the module's torchmetrics see the whole batch, once.
     """
 
     _is_overridden = staticmethod(is_overridden)

@@ -18,6 +18,7 @@ from transformers import Trainer
 from wavelet._utils.attributes import replaced_attributes
 from wavelet._utils.text.warnings import BudgetWarning, ScheduleWarning, WaveletWarning, warn
 from wavelet.devices.gradients import has_gradients
+from wavelet.engine.runner.context import BatchContext
 from wavelet.integrations import trl
 from wavelet.integrations.ddp import Buffers
 from wavelet.integrations.gradient import ToolGradient
@@ -74,13 +75,14 @@ class TrainerSteps:
         self._warnings: set[str] = set()
         stack.enter_context(replaced_attributes(trainer, training_step=self._training_step))
 
-    def _training_step(self, *args: Any, **kwargs: Any) -> Any:
-        with self._gradient.runner.unmanaged_batch():
+    def _training_step(self, model: nn.Module, inputs: Any, *args: Any, **kwargs: Any) -> Any:
+        runner = self._gradient.runner
+        with runner.unmanaged_batch():
             if self._needs_engine:
-                loss = self._step_through_engine(*args, **kwargs)
+                loss = self._step_through_engine(model, inputs, *args, **kwargs)
             else:
-                with trl.without_switching_checkpointing(self._trainer):
-                    loss = self._plain_step(*args, **kwargs)
+                runner.prepare(BatchContext(inputs, runner.model, runner.options.tuning))
+                loss = self._plain_step(model, inputs, *args, **kwargs)
         self._trainer._schedule_log.note(self.engine.schedule)
         return loss
 
@@ -179,9 +181,9 @@ def recording_logs(trainer: Any, inputs: Any, recording: Recording, metrics: trl
     with ExitStack() as stack:
         if not recording.is_whole:
             stack.enter_context(trl.recorded_metrics(trainer, inputs, recording, metrics))
-        stack.enter_context(recording.postponing_logs(trainer, _LOGGING))
-        with trl.without_switching_checkpointing(trainer):
-            yield
+            stack.enter_context(recording.postponing_logs(trainer, _LOGGING))
+            stack.enter_context(trl.without_switching_checkpointing(trainer))
+        yield
 
 
 def _is_trainers_step(frame: FrameType) -> bool:

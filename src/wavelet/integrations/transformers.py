@@ -52,7 +52,8 @@ class WaveletMixin:
     """Lets Wavelet compute the gradients of any Trainer: ``class Trainer(WaveletMixin, SFTTrainer): pass``.
 
     The Trainer keeps its optimizer step, clipping, scheduler, precision, callbacks, logging and checkpoints.
-    ``compute_loss`` is called for each microbatch. Under torchrun the engine synchronizes the ranks in place of DDP.
+    ``compute_loss`` is called once for each batch, unless the options ask for microbatches or a budget. Under torchrun
+    the engine synchronizes the ranks in place of DDP.
 
     Args:
         wavelet_options: Arguments of `wavelet.Wavelet`, such as ``{"budget": "2GiB"}``. With
@@ -211,7 +212,7 @@ class WaveletMixin:
     def loss_weight(self, inputs: Mapping[str, Any]) -> float | None:
         """Return how many items the loss of a microbatch is a mean over.
 
-        The gradient check tries samples, labels and tokens by itself. Override this for any other mean.
+        The check of microbatches tries samples, labels and tokens by itself. Override this for any other mean.
         """
         labels = inputs.get("shift_labels", inputs.get("labels"))
         has_classes = isinstance(labels, Tensor) and not labels.is_floating_point()

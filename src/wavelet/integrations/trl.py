@@ -79,8 +79,8 @@ def split_pairs(batch: Mapping[str, Any]) -> tuple[int, Callable[[list[int]], An
 def without_switching_checkpointing(trainer: Any) -> AbstractContextManager[Any]:
     """Keep TRL from turning checkpointing off and on around its reference model.
 
-    TRL switches only to avoid a warning. The switching leaves new hooks in the modules, so the batch could neither be
-    split nor skip tokens.
+    TRL switches only to avoid a warning. The switching changes the modules, which the backward of the previous
+    microbatch may be running again.
     """
     if not is_a(trainer, "DPOTrainer", "KTOTrainer"):
         return nullcontext()

@@ -33,15 +33,17 @@ from wavelet.model.loss import num_targets
 from wavelet.model.snapshot import Snapshot
 from wavelet.tape.mode import inside
 
-TOLERANCE = 1e-3
-"""The relative difference that counts as rounding in float32. Most models have 1e-5, and a flipped ReLU adds more."""
+TOLERANCE = 1e-4
+"""The relative difference that counts as rounding in float32, whose sums depend on their order."""
+_TOLERANCE_WITH_KINKS = 2e-3
+"""Rounding flips a few ReLUs, each of which changes a whole path of the gradient."""
 TOLERANCE_ON_GPU = 3e-3
 """A GPU may multiply in TF32, which has 10 bits of mantissa."""
 TOLERANCE_IN_16_BITS = 4e-2
 """bfloat16 has 7 bits of mantissa."""
 _AS_GOOD = 2
 """A weighting is ruled out if its difference is over this many times the best one's, and more than `_NEGLIGIBLE`."""
-_NEGLIGIBLE = 1e-4
+_NEGLIGIBLE = 1e-5
 _QUANTILES = (0.0, 0.6, 1.0, 0.3)
 """The length quantiles of the checked samples. They are unsorted, to expose code that sorts its samples."""
 NUM_SAMPLES = len(_QUANTILES)
@@ -67,6 +69,7 @@ class Comparison(NamedTuple):
         tolerance: The relative difference that is due to rounding.
         counts: The operators of the forward on all checked samples.
         is_serial: Whether the backward must run alone, so that microbatches get no second wave.
+        changed: The name of an attribute that each forward changes, or an empty string.
     """
 
     weightings: list[str]
@@ -75,6 +78,7 @@ class Comparison(NamedTuple):
     tolerance: float
     counts: OperatorCounts
     is_serial: bool
+    changed: str
 
 
 class _Trial(NamedTuple):
@@ -118,9 +122,10 @@ def compare(
             if rehearsal.has_communicated:
                 raise CannotSplit("the loss communicates with other ranks")
             if change := next(modules.changed_buffers(waits=True), None):
-                raise CannotSplit(f"the forward changes {change.name!r}")
+                raise CannotSplit(f"the forward changes {change.name.strip('.')!r}")
             if versions != list(map(version_of, module.parameters())):
                 raise CannotSplit("the forward changes a parameter")
+            changed = next((change.name.strip(".") for change in modules.changes(by_value=False)), "")
     except Exception as error:
         if isinstance(error, CannotSplit) or is_allocation_failure(error):
             raise
@@ -128,8 +133,8 @@ def compare(
         raise CannotSplit(f"a few samples by themselves raise {type(error).__name__} ({first_line})") from None
     tolerance = _tolerance(together, device)
     weightings = _matching_weightings(together, apart, tolerance)
-    results = [trial.result for trial in apart]
-    return Comparison(weightings, together.result, results, tolerance, together.noise.counts, together.is_serial)
+    results, counts = [trial.result for trial in apart], together.noise.counts
+    return Comparison(weightings, together.result, results, tolerance, counts, together.is_serial, changed)
 
 
 def _run(
@@ -184,7 +189,9 @@ def _tolerance(trial: _Trial, device: Device) -> float:
     is_cpu = device.device.type == "cpu"
     if trial.noise.has_16_bits or (is_cpu and processor.current().rounds_any_float32()):
         return TOLERANCE_IN_16_BITS
-    return TOLERANCE if is_cpu else TOLERANCE_ON_GPU
+    if not is_cpu:
+        return TOLERANCE_ON_GPU
+    return _TOLERANCE_WITH_KINKS if trial.noise.has_kinks else TOLERANCE
 
 
 def _matching_weightings(whole: _Trial, parts: Sequence[_Trial], tolerance: float) -> list[str]:

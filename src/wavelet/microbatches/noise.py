@@ -15,6 +15,7 @@ _RATES = frozenset({"dropout_p", "dropout"})
 """The arguments with which fused attention and recurrent layers take their dropout."""
 _CHOICES = frozenset({"randperm", "multinomial"})
 """These stay random. A permutation is how samples are mixed, which the check must notice."""
+_WITH_KINKS = "relu", "leaky_relu", "hardtanh", "hardswish", "threshold", "max_pool"
 _TYPICAL_DRAW = 0.5
 """It lies in the range of a uniform draw, and is no zero, which would hide a normal one."""
 
@@ -24,6 +25,7 @@ class ConstantNoise(TorchDispatchMode):
 
     Attributes:
         has_16_bits: Whether an operator has returned a 16-bit float.
+        has_kinks: Whether an activation or a pooling has a derivative that jumps.
     """
 
     supports_higher_order_operators = True
@@ -32,6 +34,7 @@ class ConstantNoise(TorchDispatchMode):
         super().__init__()  # type: ignore[no-untyped-call]
         self.counts = OperatorCounts()
         self.has_16_bits = False
+        self.has_kinks = False
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
@@ -44,6 +47,7 @@ class ConstantNoise(TorchDispatchMode):
         made = [leaf for leaf in tree_leaves(result) if isinstance(leaf, Tensor)] if is_new else []
         self.counts.add(name, args, made)
         self.has_16_bits |= any(tensor.dtype in HALVES for tensor in made)
+        self.has_kinks |= name.startswith(_WITH_KINKS)
         return result
 
 

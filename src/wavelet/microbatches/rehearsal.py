@@ -19,12 +19,10 @@ from wavelet._utils._torch.autograd import ActivationDropped, clear_cached_weigh
 from wavelet._utils._torch.collectives import LocalCollectives, has_other_ranks
 from wavelet._utils._torch.ddp_calls import noticing_ddp_calls
 from wavelet._utils._torch.draws import noticing_other_threads
-from wavelet._utils._torch.wrappers import abandon_forward
 from wavelet._utils.attributes import replaced_attributes
 from wavelet._utils.phases import Phase, in_phase
 from wavelet.batch.rows import CannotSplit
 from wavelet.devices.device import Device, RandomState
-from wavelet.exchange.transport.fsdp import is_sharded
 from wavelet.model.snapshot import Snapshot
 
 _MAX_KEPT_ELEMENTS = 1
@@ -80,8 +78,6 @@ class Rehearsal(ExitStack):
         self.callback(Snapshot(self._module.named_modules()).restore)
         self.callback(clear_cached_weights)
         self.shield(self._module.parameters())
-        if is_sharded(self._module):
-            self.callback(abandon_forward, self._module)
         for wrapper in self._module.modules():
             if isinstance(wrapper, nn.parallel.DistributedDataParallel):
                 self.enter_context(replaced_attributes(wrapper, forward=wrapper.module))

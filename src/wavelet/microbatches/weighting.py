@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy
+import torch
 from torch import Tensor
 
 from wavelet.batch.padding import IGNORED
@@ -43,12 +44,13 @@ def count(batch: Any, samples: int, padding_ids: Sequence[int]) -> dict[str, flo
     for name, tensor in fields_of(batch).items():
         if not _is_countable(tensor):
             continue
+        # NumPy gets copies, since a backward that reads memory which NumPy has seen cannot overlap a forward.
         if tensor.is_floating_point():
-            values = on_host(tensor).detach().double().numpy()
+            values = on_host(tensor).detach().to(torch.float64, copy=True).numpy()
             counts[f"finite entries of {name!r}"] = float(numpy.isfinite(values).sum())
             summands = {f"the sum of {name!r}": numpy.abs(values)}
         else:
-            values = on_host(tensor).long().numpy()
+            values = on_host(tensor).to(torch.long, copy=True).numpy()
             fills = (IGNORED, -1, *padding_ids)
             summands = {f"entries of {name!r} other than {fill}": values != fill for fill in fills}
         for weighting, entries in summands.items():

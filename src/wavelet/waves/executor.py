@@ -261,9 +261,9 @@ def _forward(work: Work, index: int, turns: Turns, hazards: Hazards | None) -> F
     if hazards is None:
         return work.forward(index, turns, nullcontext())
     forwarded = work.forward(index, turns, hazards)
-    hazards.require_no_hidden_write()
-    hazards.add([] if forwarded.graph is None or forwarded.obstacle else saved_by_nodes(forwarded.graph, 0))
-    return forwarded
+    if forwarded.graph is None or forwarded.obstacle:
+        return forwarded
+    return forwarded._replace(obstacle=hazards.add(saved_by_nodes(forwarded.graph, 0)))
 
 
 def _range(action: Action) -> AbstractContextManager[Any]:

@@ -3,7 +3,6 @@
 import copy
 import os
 import signal
-import threading
 from functools import partial
 from unittest import mock
 
@@ -20,9 +19,7 @@ from tests.support.logs import Log
 from tests.support.texts import WORDS, Text, assert_close, classify, logits, next_token, schedule_as_large, texts
 from wavelet._utils._torch.distributed import default_store
 from wavelet.batch import cost
-from wavelet.decisions.refusal import Refused
 from wavelet.engine.asynchronous import setup
-from wavelet.engine.runner.attempts.attempt import Attempt
 from wavelet.exchange.compression.gradients import Coarse
 
 pytestmark = pytest.mark.usefixtures("large_models")
@@ -146,9 +143,6 @@ def test_the_first_checks_run_once_for_all_waves():
         assert engine.runtime.num_checks == first > 0
 
 
-def test_audits_can_be_asked_for():
-    _, schedules, _ = train(Text(depth=1), classify, map(texts, range(4)), update="delayed", audit=1)
-    assert [schedule.audit.batch for schedule in schedules] == [0, 1, 2, 3]
 
 
 def test_the_fast_path_has_all_threads_and_cores():
@@ -223,47 +217,8 @@ def test_a_tensor_attribute_is_refused_only_if_it_carries_state(reads):
         assert_skip(run()[1][4:])
 
 
-def test_a_check_waits_for_a_backward_whose_hook_it_would_undo():
-    hooked, may_go_on = [], threading.Event()
-
-    def note(gradient):
-        may_go_on.wait()
-        hooked.append(1)
-
-    def loss(model, batch):
-        value = classify(model, batch)
-        if "hooks" in batch:
-            value.register_hook(note)
-        elif engine.checking:
-            during_checks.append(len(hooked))
-            may_go_on.set()
-        return value
-
-    during_checks = Log()
-    with make(Text(depth=1), loss, update="neighbour") as engine:
-        with mock.patch.object(cost, "MIN_WORK", 1e12):
-            engine.step_many([texts(), texts(), {**texts(), "hooks": True}])
-        turns = engine.runtime.machinery.waves.turns
-        wait = turns.wait
-        with mock.patch.object(turns, "wait", lambda ready: ready() or may_go_on.set() or wait(ready)):
-            engine.step(texts())
-    assert set(during_checks) == {1}
-    assert hooked == [1]
 
 
-def test_a_hook_of_an_update_never_runs_beside_a_call_that_may_be_undone():
-    def is_exclusive():
-        return engine.runtime.machinery.rule.hook_lock.is_held_here
-
-    def loss(model, batch):
-        in_loss.append(is_exclusive())
-        return classify(model, batch)
-
-    in_loss, in_hook = Log(), Log()
-    with make(Text(depth=1), loss, update="delayed", after_update=lambda _: in_hook.append(is_exclusive())) as engine:
-        engine.step(texts())
-    assert_skip([engine.schedule])
-    assert set(in_loss) == set(in_hook) == {True}
 
 
 @pytest.mark.parametrize(("options", "is_fused"), [({}, True), ({"fused": False}, None), ({"microbatches": 1}, None)])

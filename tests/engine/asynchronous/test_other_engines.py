@@ -6,10 +6,7 @@ from torch import nn
 from torch.nn import functional as F
 
 from tests.support import oracle
-from tests.support.logs import Log
-from tests.support.loss_state import restoring
 from tests.support.texts import Text, classify, path_of, pooled, texts
-from wavelet._utils._torch.tensors import storage_id
 
 from .test_fast_path import assert_same_updates, classify_images, convolutional, images, make, sgd
 
@@ -114,56 +111,8 @@ class CountingSGD(torch.optim.SGD):
         super().step()
 
 
-@pytest.mark.filterwarnings("ignore::wavelet.ScheduleWarning")
-@pytest.mark.parametrize("options", [{}, {"update": "neighbour"}], ids=str)
-@pytest.mark.parametrize("use", ["module", "buffer", "parameter"])
-def test_an_undone_attempt_takes_back_its_own_writes_and_not_the_drain(use, options):
-    other = Counting()
-    optimizer, count, bias = CountingSGD(other.parameters()), other.count, other.bias
-    nn.init.zeros_(bias)
-    write = {
-        "module": lambda: other(torch.ones(1)),
-        "buffer": lambda: count.add_(1),
-        "parameter": lambda: bias.add_(0.5),
-    }[use]
-
-    def loss(model, batch):
-        if is_using:
-            calls.append(engine.checking)
-            with torch.no_grad():
-                write()
-        return classify(model, batch)
-
-    calls = Log()
-    with (
-        make(other, Counting.__call__, lambda _: optimizer, update="delayed") as others_engine,
-        make(Text(depth=1), loss, **options) as engine,
-    ):
-        for is_using in (False, False, False, False, True):
-            others_engine.step(torch.ones(1))
-            other.train(not is_using)
-            engine.step(texts())
-            assert is_using or engine.schedule.computed < 1
-    assert len(calls) > 1 and not calls[0], "the first use was in an attempt, which was repeated"
-    assert optimizer.param_groups[0]["steps"] == len(other.marks) - 1 == 5
-    assert (count.item(), bias.item()) == ((5, -4.5) if use == "parameter" else (6, -5))
 
 
-def test_the_saved_variables_of_a_loss_follow_a_drain():
-    other = Counting()
-    optimizer, count, calls = CountingSGD(other.parameters()), other.count, []
-    (group,) = optimizer.param_groups
-
-    def loss():
-        calls.append(group["lr"])
-        return count.item()
-
-    with make(other, Counting.__call__, lambda _: optimizer, update="delayed") as engine:
-        engine.step(torch.ones(1))
-        with restoring(loss, nn.Identity()) as saved:
-            assert loss() == 1
-            assert saved.holds(storage_id(count)), "so that a write to it is logged"
-        assert (group["steps"], calls) == (1, [])
 
 
 def test_an_engine_whose_tensors_the_loss_does_not_use_is_not_drained():

@@ -16,7 +16,7 @@ from tests.exchange.ranks import run
 from tests.support.models import assert_same, batches, loss, trained_weights
 from tests.support.oracle import taken_by
 from wavelet.batch.samples import Samples
-from wavelet.optimizations.microbatches.merging import joined
+from wavelet.microbatches.merging import joined
 
 from .user_changes import small
 

@@ -2,23 +2,18 @@
 
 import copy
 import tempfile
-import warnings
-from unittest import mock
 
 import pytest
 import torch
-import torch.distributed as dist
 import transformers
 from torch import nn
 from torch.nn import functional as F
 
 import wavelet
 from tests.emulated_cuda.worker import on_cuda
-from tests.optimizations.microbatches import test_random_losses
 from tests.support.on_gpu import CUDA, assert_few_waits, batch_of, counted, loss, model_of, pair, plain_backward
 from tests.support.texts import Text, assert_close, assert_plain, classify, gradients, texts
 from wavelet.devices import move
-from wavelet.engine.runner.audit import real_run, spilling
 from wavelet.integrations.transformers import WaveletTrainer
 from wavelet.testing import as_large_model
 from wavelet.waves.memory.costs import SMALL_BYTES
@@ -46,28 +41,8 @@ def test_padding_is_skipped_with_two_more_waits_and_no_more_memory(family, preci
                 assert found.operations < 0.85 * wanted.operations, (found.operations, wanted.operations)
 
 
-@pytest.mark.ci_cases("4-*")
-@pytest.mark.parametrize("options", [{}, {"budget": "1x"}], ids=["skipping", "microbatches"])
-@pytest.mark.parametrize("seeds", [4, 16])
-@on_cuda
-def test_random_losses_have_the_plain_gradient(options, seeds):
-    with as_large_model(), warnings.catch_warnings():
-        warnings.simplefilter("ignore", wavelet.ScheduleWarning)
-        results = [test_random_losses.run_example(seed, "cuda", 6, **options) for seed in range(seeds)]
-    assert sum(fast for _, fast in results) > 2 * len(results), results
 
 
-@pytest.mark.ci_cases("3-*")
-@pytest.mark.parametrize("options", [{}, {"budget": "1x"}], ids=["skipping", "microbatches"])
-@pytest.mark.parametrize("seeds", [3, 12])
-@on_cuda
-def test_random_losses_have_the_plain_gradient_under_autocast(options, seeds):
-    with as_large_model(), warnings.catch_warnings():
-        warnings.simplefilter("ignore", wavelet.ScheduleWarning)
-        results = [
-            test_random_losses.run_example(seed, "cuda", 4, autocast=torch.bfloat16, **options) for seed in range(seeds)
-        ]
-    assert sum(fast for _, fast in results) > len(results), results
 
 
 @on_cuda
@@ -179,51 +154,8 @@ def reading_padding(model, batch):
     return F.cross_entropy(tokens[:, 0], batch["labels"]) + tokens[..., 0].square().mean() * (len(tokens) == 15)
 
 
-@pytest.mark.ci_cases("float32-ddp", "bfloat16-alone")
-@pytest.mark.parametrize("wraps", [False, True], ids=["alone", "ddp"])
-@pytest.mark.parametrize("precision", DTYPES)
-@on_cuda
-def test_a_batch_that_reads_its_padding_is_repeated(precision, wraps):
-    (model, plain), dtype = (each.bert for each in pair("bert")), DTYPES[precision]
-    model.pooler = plain.pooler = None
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-    try:
-        model, plain = (nn.parallel.DistributedDataParallel(each) if wraps else each for each in (model, plain))
-        with as_large_model(), wavelet.Wavelet(model, None, reading_padding, autocast=dtype) as engine:
-            for size in (16, 16, 16, 15):
-                batch = move(batch_of("bert", size, size), CUDA)
-                found = counted(engine.backward, batch)
-                wanted = counted(plain_backward, plain, batch, dtype, reading_padding)
-                assert_close(gradients(model), gradients(plain), TOLERANCES[precision])
-                assert (engine.schedule.computed < 1) == (size == 16), engine.schedule
-                skipped = (found, wanted) if size == 16 else skipped  # noqa: F821
-    finally:
-        dist.destroy_process_group()
-    assert "the result needs activations that would be skipped" in engine.schedule.reason
-    assert_few_waits(*skipped)
-    assert skipped[0].peak <= skipped[1].peak
 
 
-@pytest.mark.parametrize("change", ["labels", "buffer"])
-@on_cuda
-def test_a_write_that_only_the_gpu_sees_is_noticed(change):
-    def writing(model, batch):
-        batch = {**batch, "labels": batch["labels"].clone()}
-        if len(batch["labels"]) == 15 and change == "labels":
-            batch["labels"].data[:, 2] = -100
-        elif len(batch["labels"]) == 15:
-            model.model.rotary_emb.inv_freq.data.mul_(2)
-        return loss(model, batch)
-
-    model, plain = pair("llama")
-    # The write is a new line, so an audit would find it before the guard does.
-    with as_large_model(), wavelet.Wavelet(model, None, writing, audit=None) as engine:
-        for size in (16, 15):
-            batch = batch_of("llama", 0, size)
-            engine.backward(batch), plain_backward(plain, batch, loss=writing)
-            assert_close(gradients(model), gradients(plain))
-            assert (engine.schedule.computed < 1) == (size == 16), engine.schedule
-    assert_close(list(model.buffers()), list(plain.buffers()))
 
 
 @pytest.mark.parametrize("checkpoints", [False, True])
@@ -279,54 +211,10 @@ def test_a_16_bit_model_is_checked_once_and_each_microbatch_waits_once():
     assert wanted.peak > found.peak
 
 
-@on_cuda
-def test_an_audit_keeps_the_activations_of_the_plain_loop_on_the_host():
-    (model, plain), batch = pair("bert"), move(batch_of("bert", 0, 64), CUDA)
-    wanted = counted(plain_backward, plain, batch)
-    engine = wavelet.Wavelet(model, None, loss, microbatches=4, audit=1)
-    with as_large_model(), mock.patch.object(spilling, "MIN_SPILLED_BYTES", 0), engine:
-        found = counted(engine.backward, batch)
-    assert_close(gradients(model), gradients(plain))
-    assert engine.schedule.audit.batch == 0
-    assert found.peak < wanted.peak
 
 
-@pytest.mark.parametrize(("free", "share"), [(3, 1), (0.8, 0.5), (0, None)])
-@on_cuda
-def test_an_audit_under_a_budget_takes_the_samples_that_fit_on_the_host(free, share):
-    """``free`` is in multiples of what the plain loop saves for its backward."""
-
-    def count(tensor):
-        sizes.append(tensor.nbytes)
-        return tensor.detach()
-
-    def available_bytes(device):
-        assert device.type == "cpu"
-        return free * sum(sizes)
-
-    (model, plain), batch, sizes = pair("bert"), move(batch_of("bert", 0, 64), CUDA), []
-    with torch.autograd.graph.saved_tensors_hooks(count, lambda tensor: tensor):
-        plain_backward(plain, batch)
-    small_host = mock.patch.multiple(spilling, MIN_SPILLED_BYTES=0, available_bytes=available_bytes)
-    with as_large_model(), small_host, wavelet.Wavelet(model, None, loss, budget="1GiB") as engine:
-        engine.backward(batch)
-    assert_close(gradients(model), gradients(plain))
-    assert engine.schedule.computed < 0.75 if share else engine.schedule.computed == 1, engine.schedule
-    assert (engine.schedule.audit and engine.schedule.audit.share) == share, engine.schedule
 
 
-@on_cuda
-def test_without_a_budget_an_audit_leaves_on_the_gpu_what_the_host_cannot_hold():
-    peaks = []
-    for free in (2**40, 0):
-        (model, plain), batch = pair("bert"), move(batch_of("bert", 0, 64), CUDA)
-        plain_backward(plain, batch)
-        host = mock.patch.multiple(spilling, MIN_SPILLED_BYTES=0, available_bytes=mock.Mock(return_value=free))
-        with as_large_model(), host, wavelet.Wavelet(model, None, loss, microbatches=4) as engine:
-            peaks.append(counted(engine.backward, batch).peak)
-        assert_close(gradients(model), gradients(plain))
-        assert engine.schedule.audit.share == 1
-    assert peaks[1] > 1.5 * peaks[0], peaks
 
 
 def contrastive(model, batch):
@@ -363,26 +251,5 @@ def test_cuda_may_be_the_default_device():
     assert engine.schedule.computed < 1, engine.schedule
 
 
-@on_cuda
-def test_an_audit_copies_each_storage_to_the_host_once_and_keeps_the_strides_that_attention_needs():
-    mask = torch.rand(8, 1, 64, 48).to(CUDA)[..., :41].expand(-1, 4, -1, -1)
-    spill = spilling.Spill(may_fill_gpu=False)
-    first, second = spill.pack(mask), spill.pack(mask[1:])
-    spill.move_all()
-    assert first.contents is second.contents
-    assert first.contents.tensor.is_cpu
-    assert first.contents.tensor.nbytes == mask.untyped_storage().nbytes()
-    for packed, wanted in ((first, mask), (second, mask[1:])):
-        assert spill.unpack(packed).stride() == wanted.stride()
-        assert torch.equal(spill.unpack(packed), wanted)
-    mask[:, 0].add_(1)
-    assert torch.equal(spill.unpack(spill.pack(mask)), mask)
 
 
-@on_cuda
-def test_the_stand_ins_of_an_audit_stay_in_the_sandbox_that_catches_assertions():
-    outside_sandbox = mock.patch.object(real_run, "commit_if_equal", wraps=real_run.commit_if_equal)
-    with outside_sandbox as compared, as_large_model(), wavelet.Wavelet(model_of("llama"), None, loss) as engine:
-        engine.backward(batch_of("llama", 0))
-    assert engine.schedule.audit.share == 1
-    assert not compared.called

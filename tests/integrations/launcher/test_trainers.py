@@ -134,7 +134,7 @@ def test_where_the_engine_cannot_start_the_script_gains_without_its_budget(tmp_p
 
 def test_a_step_with_its_own_backward_loses_the_budget_and_goes_on(tmp_path):
     kind = type("Own", (CallsTheAccelerator, Trainer), {})
-    with pytest.warns(wavelet.ScheduleWarning), pytest.warns(wavelet.BudgetWarning, match="cannot hold"):
+    with pytest.warns(wavelet.BudgetWarning, match="cannot hold"):
         compare(lambda: make(kind, tmp_path), budget="2GiB")
 
 

@@ -84,8 +84,9 @@ def test_many_ranks_wait_for_the_longest_batch():
     assert [simulate(workload, hosts, 1e15).seconds for hosts in (1, 64)] == pytest.approx([6, 9])
 
 
+@pytest.mark.parametrize(("microbatches", "name"), [(None, "serial"), ("auto", "layer by layer")])
 @pytest.mark.parametrize("tied", [False, True])
-def test_a_recorded_workload(monkeypatch, tied):
+def test_a_recorded_workload(monkeypatch, tied, microbatches, name):
     monkeypatch.setattr("wavelet.batch.cost.MIN_WORK", 0)
     monkeypatch.setattr("wavelet.exchange.sync.rows.MIN_BYTES", 0)
     model = nn.Sequential(nn.Embedding(100, 8), nn.Linear(8, 8).requires_grad_(False), nn.Linear(8, 100, bias=False))
@@ -98,10 +99,11 @@ def test_a_recorded_workload(monkeypatch, tied):
     def loss(model, batch):
         return (model(batch["input_ids"]).square().mean(2) * batch["attention_mask"]).sum(1).mean()
 
-    plain, default = record_workloads(model, torch.optim.AdamW(model.parameters()), loss, batches).values()
+    optimizer = torch.optim.AdamW(model.parameters())
+    plain, default = record_workloads(model, optimizer, loss, batches, microbatches=microbatches).values()
     assert torch.equal(model[0].weight, before)
     assert (plain.shares, plain.schedule.trimmed) == ((1,), False)
-    assert (default.schedule.name, default.schedule.trimmed) == ("layer by layer", True)
+    assert (default.schedule.name, default.schedule.trimmed) == (name, True)
     assert default.layers.bytes == plain.layers.bytes == (3200,) * (1 if tied else 2)
     # Three batches use their three tokens and the padding.
     assert plain.gradient_bytes(3) == pytest.approx((3200,) if tied else (4 * 32, 3200))

@@ -18,8 +18,8 @@ from wavelet.tools.bench.paired.task import PairedTask
 from wavelet.tools.cli.bench_paired import show_job
 
 
-def run(*seconds, checks=0.0, memory=100):
-    totals = {"check_seconds_per_step": checks, "peak_resident_bytes": memory}
+def run(*seconds, memory=100):
+    totals = {"peak_resident_bytes": memory}
     return RowEvents([{"samples": 8, "seconds": took, "training_loss": 1.0} for took in seconds], totals, [10] * 6)
 
 
@@ -27,14 +27,15 @@ def summary(job, *groups):
     return summarize(PairedResults(PairedTask(job, rounds=3, steps=2), list(groups), matmul_rates=[10, 20]))
 
 
-def test_ratios_are_paired_and_include_the_checks():
-    first = {"written": run(8, 4, 18), "default": run(1, 3, 5, checks=0.5, memory=60)}
+def test_ratios_are_paired():
+    first = {"written": run(8, 4, 18), "default": run(2, 4, 6, memory=60)}
     slower_machine = {"written": run(16, 8, 36), "tuned": run(8, 4, 18)}
     found = summary("minilm", first, slower_machine)
     row = found["rows"]["default"]
     assert (row["ratio"], row["lowest"], row["highest"]) == (3, 1, 4)
-    assert (row["memory_ratio"], row["check_share"], row["of_limit"]) == (0.6, 3 / 12, 60 / 12 / 20)
-    assert {name: gain["ratio"] for name, gain in found["gains"].items()} == {"tuning": 2, "over_tuned": 1.5}
+    assert (row["memory_ratio"], row["of_limit"]) == (0.6, 60 / 12 / 20)
+    gains = {name: gain["ratio"] for name, gain in found["gains"].items()}
+    assert gains == {"tuning": 2, "over_tuned": 1.5, "skipping": 1.5, "trimming": 1.5}
 
 
 def test_means_cover_all_jobs_in_every_row():

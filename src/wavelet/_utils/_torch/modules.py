@@ -5,21 +5,16 @@ from __future__ import annotations
 import operator
 import threading
 from collections.abc import Iterable
-from contextlib import ExitStack
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-
-from wavelet._utils._torch.patches import Patch
 
 BatchNorm = nn.modules.batchnorm._BatchNorm
 Loss = nn.modules.loss._Loss
 member_tables = operator.attrgetter("_modules", "_parameters", "_buffers")
 """Returns the dicts that hold a module's children, parameters and buffers."""
 _backward_hook_tables = operator.attrgetter("_backward_hooks", "_backward_pre_hooks")
-_HOOK_KEY = -1
-"""A fixed key for the global hook. Registering it would give a new key each time, and so recompile compiled code."""
 _local = threading.local()
 
 
@@ -58,19 +53,10 @@ def _before_call(module: nn.Module, _: Any) -> None:
         notice(module)
 
 
-def _before_buffer(module: nn.Module, name: str, _: Any) -> None:
-    if name in module._buffers:
-        _before_call(module, None)
 
 
-def _install(stack: ExitStack) -> None:
-    hooks = nn.modules.module._global_forward_pre_hooks
-    hooks[_HOOK_KEY] = _before_call
-    stack.callback(hooks.pop, _HOOK_KEY)
-    stack.enter_context(nn.modules.module.register_module_buffer_registration_hook(_before_buffer))
 
 
-_PATCH = Patch("module calls", _install)
 
 
 def any_has_backward_hooks(modules: Iterable[nn.Module]) -> bool:

@@ -7,11 +7,9 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
-from torch import Tensor, UntypedStorage
+from torch import Tensor
 from torch._ops import OpOverload, OpOverloadPacket
 from torch.utils import _python_dispatch, _pytree
-
-from wavelet._utils._torch.patches import NoticingPatch
 
 TorchDispatchMode = _python_dispatch.TorchDispatchMode
 without_subclass_overrides = torch._C.DisableTorchFunctionSubclass
@@ -122,19 +120,8 @@ def dispatch_modes() -> list[TorchDispatchMode]:
     return _get_current_dispatch_mode_stack()
 
 
-def _install(stack: ExitStack) -> None:
-    inherited = UntypedStorage.resize_  # from a class that is written in C, and so cannot be changed
-
-    def resize_(storage: Any, size: int) -> Any:
-        for notice in _PATCH.listeners:
-            notice(storage._cdata)
-        return inherited(storage, size)
-
-    setattr(UntypedStorage, "resize_", resize_)  # noqa: B010
-    stack.callback(delattr, UntypedStorage, "resize_")
 
 
-_PATCH = NoticingPatch("resizing", _install)
 
 
 def is_operator(func: Any) -> bool:

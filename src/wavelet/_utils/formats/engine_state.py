@@ -1,17 +1,8 @@
 """Upgrades the ``state_dict`` of an engine that an earlier release has saved.
 
-Version 3 gave whole batches to the waves, and version 4 divides them. Version 5 adds the optional key "in_place".
-Version 6 adds the terms of the loss to each verdict of the gradient check; a verdict without them is checked again.
-Version 7 stores each refusal with its code, where earlier ones have only a text.
-Version 8 adds the features "packed attention", "widened products", "fused GELU" and "overlapping batches". Its optional
-keys are "overlap" in "in_place"; "early", "kept_in" and "casts_weights" in skipping's verdicts; and "trimmed_work" in
-those of the gradient check. A cost may end with ``is_convolutional``, and a side with ``length_field``. An asynchronous
-rule has its findings in "in_place" too, where 0.5.0 had at most "verdicts". Skipping's verdicts from 0.6.0 and before
-lack "forward", "products_per_token", "ignores_padding", "declined" and "inconclusive".
-Version 9 adds "processor" to "in_place", ``product_share`` to the end of a cost, and the refusal code "16-bit images".
-
-A *verdict* is the stored result of a check for one kind of batch, and a *refusal* is the reason why an optimization is
-off. The key "in_place" holds these findings, and "kept" holds the update rule's state, such as accumulated gradients.
+Version 3 gave whole batches to the waves, and version 4 divides them. Versions 5 to 9 differ only in their *verdicts*,
+the stored results of checks and audits, which version 10 drops. It has the findings of the check of independence and a
+budget's measurements in "in_place". The key "kept" holds the update rule's state, such as accumulated gradients.
 """
 
 from __future__ import annotations

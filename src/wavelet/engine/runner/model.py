@@ -119,9 +119,6 @@ class Model:
         trained = sum(parameter.numel() for parameter in self.parameters if parameter.requires_grad)
         return trained < _MOSTLY_FROZEN * self.size
 
-    def largest_filter_bytes(self) -> int:
-        """Return the size of the largest weight of a 2-D convolution, of which the image kernels make copies."""
-        return max((weight.nbytes for weight in self._with_values if weight.dim() == 4), default=0)
 
     def is_compiled(self) -> bool:
         """Whether any part of the forward is compiled."""

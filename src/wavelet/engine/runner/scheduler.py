@@ -34,12 +34,12 @@ class Scheduler:
 
         Args:
             overlapped_bytes: The gradient bytes that the ranks can send during the last backward.
-            shares_work: Whether weight gradients may wait for the other wave.
+            shares_work: Whether weight gradients may wait for the other wave, as they may without a tight budget.
         """
         count, threads = len(split.microbatches), torch.get_num_threads()
         if split.finding is None:  # a forced split may do anything in its forwards
             return schedules.serial(count, threads)
-        obstacle = self._against_second_wave(split)
+        obstacle = self._against_second_wave(split, is_for_speed=shares_work)
         waves = 1 if obstacle else min(self._waves, threads)
         joined = self._num_joined(split, overlapped_bytes)
         if joined > 1:
@@ -58,10 +58,10 @@ class Scheduler:
             tail = "alone" if self._options.tuning.all_threads else "unchanged"
         return self._with_allowed_threads(schedules.tick_tock(num_batches, torch.get_num_threads(), tail=tail))
 
-    def _against_second_wave(self, split: Split) -> str:
+    def _against_second_wave(self, split: Split, *, is_for_speed: bool) -> str:
         if self._model.device.type != "cpu":
             return "a GPU runs the microbatches of a batch on one stream"
-        if not self._options.tuning.forces_microbatches and split.has_dominant_sample():
+        if is_for_speed and not self._options.tuning.forces_microbatches and split.has_dominant_sample():
             return "one sample has most of the work"
         return self._model.against_second_wave()
 

@@ -42,7 +42,7 @@ def record_workloads(
     """Measure the ``"plain"`` loop and the ``"default"`` in turn on a copy, with the same optimizer kernel."""
     with untouched(model):
         make = partial(Recorder, *copies(model, optimizer, None), loss, fused=True, **options)
-        plain, default = make(waves=1), make()
+        plain, default = make(waves=1, microbatches=None), make()
         with plain.engine, default.engine:
             for batch in (batches[0], *batches):
                 plain.step(batch)
@@ -80,7 +80,7 @@ class Recorder:
         self.engine.runtime.simulate_overlap(overlapped)
 
     def step(self, batch: Any) -> None:
-        """Train one batch. Its gradient checks are not counted."""
+        """Train one batch. The time of a check or a memory measurement is not counted."""
         self._microbatches, samples = [], num_samples(batch)
         self._rows.append(defaultdict(set))
         start = _now(self._device) - self.engine.runtime.rehearsals.seconds

@@ -63,6 +63,7 @@ class Workload:
         layers = {name: _frozen(value) for name, value in fields["layers"].items()}
         layers["contention"] = Contention(*layers["contention"])
         schedule: Any = {name: _frozen(value) for name, value in fields["schedule"].items()}
+        schedule.pop("audit", None)  # which profiles up to 0.8.0 have
         schedule["optimizations"] = tuple(Optimization(*entry) for entry in schedule.get("optimizations", ()))
         return cls(
             Layers(**layers),

@@ -161,7 +161,7 @@ def check_device(job: Job, batches: Sequence[Any], rounds: int, tell: Callable[[
                 try:
                     if (gradient_error := way.gradient_error(batches, ways[PLAIN])) is not None:
                         errors[name] = gradient_error
-                    way.seconds(batches)  # the checks run here
+                    way.seconds(batches)  # a warm-up, in which a budget is measured
                 except BudgetError as error:
                     tell(f"That is left out: {error}")
                     del ways[name]
@@ -205,8 +205,8 @@ def _ways(
             return stack.enter_context(Wavelet(job.model, None, job.loss, autocast=dtype, **options))
 
         ways = {PLAIN: _Way(job, dtype), DEFAULT: _Way(job, dtype, engine())}
-        if ways[PLAIN].device.type == "cuda":  # the third way shows whether the cost model has chosen well
-            ways[ALWAYS] = _Way(job, dtype, engine(), lifts=True)
+        if ways[PLAIN].device.type == "cuda":  # where the default does not skip
+            ways[ALWAYS] = _Way(job, dtype, engine(skip=True), lifts=True)
             automatic = _Way(job, dtype, engine(budget="auto"))
             automatic.backward(batches[0])
             assert automatic.engine is not None

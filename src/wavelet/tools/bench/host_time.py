@@ -26,7 +26,7 @@ RESNET = "ResNet, 50 layers"
 _LENGTHS = 12, 4, 6, 8
 _VOCABULARY = 100
 _WARM_UP = 3
-"""The steps before the timed ones, which hold the check and the audit."""
+"""The steps before the timed ones, in which the tape and the allocator settle."""
 
 
 @dataclass(frozen=True)
@@ -52,7 +52,7 @@ def measure_host_time(name: str, rounds: int) -> HostTime:
     with ExitStack() as stack:
         stack.enter_context(_one_thread())
         stack.enter_context(as_large_model())
-        engine = stack.enter_context(Wavelet(model, None, loss_of, microbatches=1, skip=True))
+        engine = stack.enter_context(Wavelet(model, None, loss_of, skip=True))
         steps: dict[str, Callable[[], Any]] = {
             "plain": lambda: loss_of(model, batch).backward(),
             "skipping": lambda: engine.backward(batch),

@@ -39,9 +39,9 @@ if TYPE_CHECKING:
     from wavelet.waves.schedules import Schedule
 
 NAMES = {"plain": "ordinary loop", 1: "one wave", 2: "two waves"}
-"""The systems, as the JSON names them."""
+"""The systems, as the JSON names them. The default has one wave."""
 _BF16_NAMES = {"plain-bf16": "plain loop, bf16", "default-bf16": "default, bf16"}
-_ROWS: dict[Any, str] = {"plain": "plain loop", 1: "one wave", 2: "default", **_BF16_NAMES}
+_ROWS: dict[Any, str] = {"plain": "plain loop", 1: "default", 2: "two waves", **_BF16_NAMES}
 WORTH_IT = 1.03
 """The smallest speedup that such a short comparison can tell from noise."""
 
@@ -64,10 +64,10 @@ def advise(
 ) -> None:
     """Measure whether Wavelet makes your job faster, and recommend its settings.
 
-    The plain loop, one wave and the default each train a copy of the job. If the default keeps batches whole, the
-    command gives the reason. Where it does not pay, batches up to eight times as large are tried too. Further tables
-    show the speed under smaller memory budgets, and the largest stable learning rate of each update rule, which matters
-    only for the asynchronous ones.
+    The plain loop, the default and microbatches in two waves each train a copy of the job. If the default saves no
+    work, the command gives the reason. Where nothing pays, batches up to eight times as large are tried too. Further
+    tables show the speed under smaller memory budgets, and the largest stable learning rate of each update rule, which
+    matters only for the asynchronous ones.
 
     On a processor with units for bfloat16, the plain loop and the default also train a float32 job under bf16 autocast.
     That changes the arithmetic, so the table then has each system's loss, and the advice on bf16 stands apart.
@@ -103,7 +103,7 @@ def advise(
     rates, schedules, losses, bf16_advice = _compare(loaded, seconds)
     use, gain, sentence = judge(rates, schedules)
     pays_from: int | None = loaded.samples_per_batch
-    if use != 2:
+    if use == "plain":
 
         def load(size: int) -> Job:
             return load_job(job, seed=seed, batch_size=size, device=device)
@@ -212,43 +212,27 @@ def _largest_rates(job: Job) -> tuple[dict[str, list[float]], str]:
     return {rule.value: [unit * largest(rule.value, waves) for waves in (2, 3)] for rule in RuleOption}, title
 
 
-def judge(rates: dict[Any, float], schedules: dict[Any, Schedule] | None = None) -> tuple[Any, float, str]:
+def judge(rates: dict[Any, float], schedules: dict[Any, Schedule]) -> tuple[Any, float, str]:
     """Return the recommended system's key in `NAMES`, its speedup over the plain loop, and the advice in words.
 
     Args:
-        schedules: The schedule that each engine ran. If None, the default is assumed to have run two waves.
-        rates: The samples per second of the plain loop (key ``"plain"``), one wave (key 1) and the default (key 2).
+        rates: The samples per second of the plain loop (key ``"plain"``), the default (key 1) and two waves (key 2).
+        schedules: The schedule that each engine ran. The cost model or the check may have refused the second wave.
     """
-    if schedules and schedules[2].waves == 1:
-        return _judge_one_wave(rates[2] / rates["plain"], schedules[2])
-    plain = rates["plain"]
-    use = max(NAMES, key=lambda system: rates[system])
-    gain = rates[use] / plain
-    two = f"two waves reach {rates[2] / plain:.2f} × the speed of the plain loop"
-    if use == "plain" or gain < WORTH_IT:
-        return "plain", 1.0, f"Waves do not pay here: {two}; keep the plain loop."
-    one = rates[1] / plain
-    if one >= WORTH_IT and rates[2] < WORTH_IT * rates[1]:
-        options = ", ".join(f"{name}={value!r}" for name, value in LOOPS["one-wave"].options.items())
-        return 1, one, f"A second wave does not pay here: {two}, one wave {one:.2f} ×; use {options}."
-    return 2, gain, f"Use two waves: they train at {gain:.2f} × the speed of the plain loop."
-
-
-def _judge_one_wave(gain: float, schedule: Schedule) -> tuple[Any, float, str]:
-    """Return what `judge` does for a default that ran only one wave, so that two waves were never timed."""
-    if not schedule.is_optimized:
-        return (
-            "plain",
-            1.0,
-            (
-                f"Waves do not apply here, and all rows ran whole batches: {schedule.reason}. "
-                "The differences in speed do not come from the schedule; keep the plain loop."
-            ),
-        )
-    ran = f"it ran one wave at {gain:.2f} × the speed of the plain loop, with {schedule}"
-    if gain < WORTH_IT:
+    one, two = rates[1] / rates["plain"], rates[2] / rates["plain"]
+    if schedules[2].waves > 1 and two >= WORTH_IT * max(one, 1.0):
+        speeds = f"they train at {two:.2f} × the speed of the plain loop, and the default at {one:.2f} ×"
+        return 2, two, f"Use two waves, with microbatches='auto': {speeds}."
+    if not schedules[1].is_optimized:
+        reason = schedules[1].reason or "the model has nothing to skip or to compute faster"
+        advice = "The differences in speed do not come from the schedule; keep the plain loop."
+        return "plain", 1.0, f"The default saves no work here: {reason}. {advice}"
+    ran = f"it trains at {one:.2f} × the speed of the plain loop, with {schedules[1]}"
+    if one < WORTH_IT:
         return "plain", 1.0, f"The default does not pay here: {ran}; keep the plain loop."
-    return 2, gain, f"Use the default: {ran}."
+    return 1, one, f"Use the default: {ran}."
+
+
 
 
 def _measure(
@@ -271,16 +255,16 @@ def _measure(
 def _try_larger_batches(job: Job, seconds: float, load: Callable[[int], Job]) -> tuple[int | None, str]:
     """Try larger batches. Return the first size at which the default pays, or None, and a sentence for the advice.
 
-    Microbatches cost more per sample than a whole batch, but this overhead shrinks as the batch grows.
+    The default has a fixed cost for each operator, whose share shrinks as the batch grows.
     """
     tried = 0
     for size in (2 * job.samples_per_batch, 4 * job.samples_per_batch, 8 * job.samples_per_batch):
         try:
-            rates, schedules = _measure(load(size), seconds, ("plain", 2))
+            rates, schedules = _measure(load(size), seconds, ("plain", 1))
         except CommandError:
             break
-        tried, gain = size, rates[2] / rates["plain"]
-        if gain >= WORTH_IT and schedules[2].is_optimized:
+        tried, gain = size, rates[1] / rates["plain"]
+        if gain >= WORTH_IT and schedules[1].is_optimized:
             return size, f" With batches of {size} samples the default pays: {gain:.2f} × the plain loop's speed."
     return None, f" Nor does the default pay with batches of {tried} samples." if tried else ""
 
@@ -306,8 +290,8 @@ def _systems(job: Job, schedules: dict[Any, Schedule]) -> dict[Any, Any]:
 
     return {
         "plain": partial(plain, "plain"),
-        1: partial(engine, 1, **LOOPS["one-wave"].options),
-        2: partial(engine, 2),
+        1: partial(engine, 1),
+        2: partial(engine, 2, **LOOPS["two-waves"].options),
         "plain-bf16": partial(plain, "plain-bf16"),
         "default-bf16": partial(engine, "default-bf16"),
     }

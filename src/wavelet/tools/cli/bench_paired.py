@@ -11,7 +11,7 @@ from wavelet.jobs import load, names, suite
 from wavelet.jobs.pretrained import ModelUnavailable
 from wavelet.tools.bench.bf16 import BF16_CAVEAT
 from wavelet.tools.bench.launch import Event, RunFailed
-from wavelet.tools.bench.paired.named_loops import BF16_LOOPS, LOOPS, RUN_STEPS
+from wavelet.tools.bench.paired.named_loops import BF16_LOOPS, LOOPS
 from wavelet.tools.bench.paired.rounds import compare
 from wavelet.tools.bench.paired.summary import GAINS, JobMeans, JobSummary, SpeedRatio, means, summarize
 from wavelet.tools.bench.paired.task import PairedTask
@@ -23,7 +23,7 @@ from wavelet.tools.report.progress import Bar, measuring
 _OFFLINE_DEMO = "char-gpt"
 _STANDARD_ERRORS = 1.96
 """The half-width of a 95% confidence interval, in standard errors."""
-_ON_SAME_STEPS = {"written", "one-wave", "default", "written-bf16", "default-bf16"}
+_ON_SAME_STEPS = {"written", "default", "two-waves", "written-bf16", "default-bf16"}
 """The rows whose training losses compare. The others take further steps, as to find their fastest thread count."""
 _MAY_FAIL = {"compiled", "sorted", "channels-last"}
 """A sound job need not compile, divide into parts or run in another layout, so these failures only get a line."""
@@ -120,7 +120,6 @@ def show_job(job: JobSummary) -> None:
             print(f"{title}: {gain['ratio']:.2f} × ({_range(gain)})")
     if default := rows.get("default"):
         print(f"Schedule: {default['schedule']}")
-        print(f"Gradient checks take {default['check_share']:.1%} of a {RUN_STEPS}-step run; the table includes them.")
     if "default-bf16" in rows:
         print(f"Schedule in bf16: {rows['default-bf16']['schedule']}")
     print(flush=True)

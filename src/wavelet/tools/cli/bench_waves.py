@@ -60,10 +60,8 @@ def _show_link(found: dict[str, Any]) -> None:
 
 
 def _show_timelines(systems: Rounds) -> None:
-    """Draw the same batches for all systems, from the last of the rounds with the fewest checks."""
-    checks = [sum(turn["checks"] for turn in turns) for turns in zip(*systems.values(), strict=True)]
-    drawn = min(reversed(range(len(checks))), key=checks.__getitem__)
-    timelines = {name: Timeline(**turns[drawn]["timeline"]) for name, turns in systems.items()}
+    """Draw the same batches for all systems, from the last round."""
+    timelines = {name: Timeline(**turns[-1]["timeline"]) for name, turns in systems.items()}
     seconds_per_column = max(timeline.ends[-1] for timeline in timelines.values()) / _COLUMNS
     print(f"Measured on rank 0. Digits number the batches, '{SENDING}' is sending, and '{IDLE}' is idle.\n")
     for name, timeline in timelines.items():

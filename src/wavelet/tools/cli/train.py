@@ -94,7 +94,7 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
     accumulate: Accumulate = 1,
     microbatches: Annotated[
         str | None,
-        typer.Option(help="Microbatches per batch: auto, or a number.", show_default="auto", rich_help_panel=_ENGINE),
+        typer.Option(help="Microbatches per batch: auto, or a number.", show_default="whole batches", rich_help_panel=_ENGINE),
     ] = None,
     no_trim: Annotated[
         bool, typer.Option("--no-trim", help="Keep the padding of each microbatch.", rich_help_panel=_ENGINE)

@@ -37,7 +37,7 @@ _BRIEFLY = "--brief-report leaves that out."
 _STEPS_OF_A_REPORT = (100, 400)
 """The range of a report's cost on MiniLM, in steady training steps.
 
-The model's copies train about 60 batches, and each copy is checked and audited.
+The model's copies train about 60 batches, and a copy with a budget is measured first.
 """
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from dataclasses import replace
 from functools import partial
 from itertools import pairwise
 from typing import Any, NamedTuple
@@ -102,11 +101,9 @@ def usage_of_waves(job: Job, batches: Sequence[Any], **options: Any) -> dict[str
         def record(engine: Wavelet) -> Usage:
             usage = record_usage(lambda: engine.backward_many(batches), device)
             job.model.zero_grad()
-            # The first reason is about splitting, which this measurement has ruled out, and not the user.
-            schedule = replace(engine.schedule, reason=engine.schedule.reason.partition("; ")[2])
-            return usage._replace(schedule=str(schedule))
+            return usage._replace(schedule=str(engine.schedule))
 
-        _audited, *rounds = ({name: record(engine) for name, engine in engines.items()} for _ in range(1 + _ROUNDS))
+        _warm_up, *rounds = ({name: record(engine) for name, engine in engines.items()} for _ in range(1 + _ROUNDS))
         reserved = {name: most_reserved(partial(add_up, engine), device) for name, engine in engines.items()}
     by_time = {name: sorted((found[name] for found in rounds), key=lambda usage: usage.seconds[-1]) for name in engines}
     return {name: usages[_ROUNDS // 2]._replace(reserved=reserved[name]) for name, usages in by_time.items()}

@@ -7,14 +7,15 @@ In the plain loop those backwards have ended when the forward begins. So the for
 2. Reads or writes a ``.grad``, or runs a backward of its own.
 3. Freezes a parameter, or gives it a gradient hook.
 
-A write to a NumPy array behind a saved tensor is no call of torch's. It is found afterwards, and raises an error.
+No call of torch's shows a write to a NumPy array, or to a variable that a gradient hook reads. So a backward that has
+such an array or such a hook runs alone.
 """
 
 from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, NoReturn
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -63,29 +64,26 @@ class Hazards(TorchFunctionMode, Bystander):
         self._wait = wait
         self._before_call = before_call
         self._storages: weakref.WeakSet[torch.UntypedStorage] = weakref.WeakSet()
-        self._copies: list[tuple[Tensor, Tensor]] = []
+        self._has_hook = False
 
-    def add(self, nodes: Sequence[SavedByNode]) -> None:
-        """Note what the backward of the latest forward will read."""
-        self._copies = []
+    def add(self, nodes: Sequence[SavedByNode]) -> str:
+        """Note what the backward of the latest forward will read. Return why it must run alone, if it must."""
+        if self._has_hook:
+            return "the forward registers a gradient hook"
         for saved in nodes:
             self._storages.update(_storages_of(saved.tensors))
-            # Memory that cannot be resized is shared with a NumPy array, or is not torch's.
-            shared = (tensor.detach() for tensor in saved.activations if not tensor.untyped_storage().resizable())
-            self._copies += ((tensor, tensor.clone()) for tensor in shared)
+            if not all(tensor.untyped_storage().resizable() for tensor in saved.activations):
+                return "the backward reads a tensor whose memory is shared with NumPy"
+        return ""
 
-    def require_no_hidden_write(self) -> None:
-        """After a forward, raise if it has changed a saved tensor without waiting."""
-        if not all(tensor.allclose(earlier, 0, 0, equal_nan=True) for tensor, earlier in self._copies):
-            _raise_hidden_write()
+
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = with_dropped_arguments(func, kwargs) or {}
         self._before_call()
+        self._has_hook |= func is Tensor.register_hook
         if self._disturbs(func, args, kwargs):
             with without_modes():
-                self.require_no_hidden_write()
-                self._copies = []
                 self._wait()
         return func(*args, **kwargs)
 
@@ -119,8 +117,3 @@ def _implicitly_written(func: Any, args: Any, kwargs: dict[str, Any]) -> list[An
     return mutable_arguments(func, args, kwargs)
 
 
-def _raise_hidden_write() -> NoReturn:
-    raise RuntimeError(
-        "a forward has written through NumPy to a tensor that the backward beside it reads, so this gradient may be "
-        "wrong: give each forward an array of its own, or pass waves=1."
-    )

@@ -17,7 +17,7 @@ from tests.support.logs import Log
 from tests.support.models import assert_same
 from tests.support.texts import Text, assert_close, gradients, joined, next_token, texts
 from tests.support.torch_versions import IS_OLDEST, needs_second_wave
-from tests.waves.test_executor import failing, sleeping
+from tests.waves.test_executor import sleeping
 from wavelet.devices import allocator
 from wavelet.devices.available_memory import available_bytes
 from wavelet.tools.report import timeline
@@ -219,22 +219,6 @@ def test_if_nothing_fits_the_error_names_a_budget_that_does(whole):
         engine.step(batch)
 
 
-@pytest.mark.parametrize("where", ["forward", "backward"])
-@pytest.mark.parametrize("microbatch", range(4))
-def test_a_failed_allocation_loses_nothing(where, microbatch):
-    model, engines, batch = Text(width=64, depth=1), [], texts(longest=40)
-    with pytest.raises(RuntimeError) as real:
-        torch.empty(2**60, dtype=torch.uint8)
-    loss = failing(engines, where, 4 + microbatch, real.value)  # an audit would repeat the batch that adds its hook
-    with wavelet.Wavelet(model, None, loss, budget="1GiB", audit=None) as engine:
-        engines.append(engine)
-        engine.backward(batch)
-        assert engine.schedule.microbatches == 4
-        engine.backward(batch)
-        assert engine.schedule.microbatches > 4
-    found = gradients(model)
-    (2 * next_token(model, batch)).backward()
-    assert_close(found, gradients(model))
 
 
 @pytest.mark.parametrize(("limit", "wanted"), [("max", 8_192_000), ("5000000", 2_500_000)])

@@ -6,8 +6,6 @@ from torch import nn
 from torch.nn import functional as F
 
 import wavelet
-from tests.engine.runner.inside.test_same_gradient import batch_of, in_batch
-from tests.optimizations.kernels.test_attention import Transformer
 from tests.support.texts import WORDS, Text, assert_plain, classify, next_token, pooled, texts
 
 from .test_choices import MIB, peak  # noqa: F401
@@ -63,7 +61,7 @@ def test_quantized_weights_count_with_their_real_size():
     weight = Quantized(torch.randint(-9, 9, (64, 64), dtype=torch.int8), torch.tensor(0.01))
     model[0].weight = nn.Parameter(weight, requires_grad=False)
     with wavelet.Wavelet(model, None, loss, budget=8 * MIB) as engine:
-        assert_plain(engine, model, loss, torch.randn(16, 64), path="split")
+        assert_plain(engine, model, loss, torch.randn(16, 64), path="whole")
     assert engine.plan.profile.parameter_bytes == 64 * 64 + 4 + 64 * 4
 
 
@@ -98,33 +96,12 @@ class Mixup(nn.Module):
         return weight * features + (1 - weight) * features[(torch.arange(len(features)) + 1) % len(features)]
 
 
-def test_mixup_whose_weight_is_one_at_the_check_stays_outside_the_microbatches():
-    def loss(model, batch):
-        return in_batch(*model(batch, weight).chunk(2))
-
-    model = Mixup()
-    with wavelet.Wavelet(model, None, loss, budget=4 * MIB, skip=False) as engine:
-        for weight in (1.0, 0.7):  # noqa: B007
-            assert_plain(engine, model, loss, batch_of(), path="inside trimmed")
-    assert "inside 'encoder'" in engine.schedule.reason
 
 
-def test_groups_of_neighbours_that_the_check_cannot_take_together_are_not_torn_apart():
-    def loss(model, batch):
-        own = model(batch)
-        distances = batch["dialogue"][:, None] - batch["dialogue"]  # comparing the two would be noticed by itself
-        same = (distances == 0).float()
-        return F.cross_entropy(own + 9 * same @ own / same.sum(1, keepdim=True), batch["classes"])
-
-    model = nn.Sequential(Encoder())
-    batch = {**texts(0, 240, longest=40, padding="none"), "dialogue": (torch.arange(240) // 2).char()}
-    with wavelet.Wavelet(model, None, loss, budget=2 * MIB, skip=False) as engine:
-        assert_plain(engine, model, loss, batch, path="inside")
-    assert "with the samples that share a microbatch" in engine.schedule.reason
 
 
 def test_the_check_keeps_it_although_the_scores_of_long_texts_grow_with_the_square(peak):  # noqa: F811
-    model, batch = Transformer(dropout=0.1), texts(0, 24, longest=120)  # with dropout torch writes the scores out
+    model, batch = Text(width=32, dropout=0.1), texts(0, 24, longest=120)  # its attention writes the scores out
     with wavelet.Wavelet(model, None, next_token, budget=3 * MIB) as engine:
         engine.backward(batch)
     assert peak() <= 3 * MIB

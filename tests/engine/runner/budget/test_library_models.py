@@ -53,13 +53,13 @@ def contrasted(model, batch):
     [
         (own_loss, 1, "recomputed"),
         (continued, 1, "recomputed"),
-        (continued, None, "passed"),
+        (continued, None, "no room for the replay"),
         (contrasted, None, "inside the model"),
     ],
 )
 def test_key_value_caches_are_written_once(name, loss, microbatches, reason):
     model, batch = language_model(name), texts(0, 16, longest=32, padding="none" if loss is continued else "right")
-    paths = {"recomputed": "whole", "passed": {"split", "split skipping"}, "inside the model": "inside skipping"}
+    paths = {"recomputed": "whole", "no room for the replay": "split", "inside the model": "inside trimmed"}
     with wavelet.Wavelet(model, None, loss, budget="7MiB", microbatches=microbatches) as engine:
         for _ in range(2):
             assert_plain(engine, model, loss, batch, path=paths[reason])
@@ -103,11 +103,6 @@ def test_one_time_setup_does_not_keep_the_first_batch_whole():
         assert engine.schedule.name == TICK_TOCK
 
 
-def test_setup_that_depends_on_the_samples_sees_all_of_them():
-    model, batch = SetUp(lambda ids: ids.float().mean()), texts(0, 48, longest=40)
-    with wavelet.Wavelet(model, None, next_token, budget="5MiB") as engine:
-        assert_plain(engine, model, next_token, batch, path="inside skipping")
-    assert model.table == batch["ids"].float().mean()
 
 
 def test_measurements_find_masks_under_any_name():

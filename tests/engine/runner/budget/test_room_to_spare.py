@@ -53,7 +53,7 @@ def test_small_and_large_batches_take_turns_within_the_budget_and_resume(peak): 
             if index == 2:
                 torch.save([model.state_dict(), engine.state_dict()], stored)
             engine.step(batch)
-            are_bounded.append("no room to spare" in engine.schedule.explain())
+            are_bounded.append("no room for the replay" in engine.schedule.explain())
     assert are_bounded == [False, True, False, True, False]
     assert peak() <= 32 * MIB
 
@@ -74,9 +74,9 @@ def test_a_longer_path_through_the_model_ends_the_room_to_spare(peak):  # noqa: 
 
     model, batch = Text(width=64), texts(0, 16, longest=60)
     with wavelet.Wavelet(model, None, repeated, budget=40 * MIB) as engine:
-        assert_plain(engine, model, repeated, batch, path="split skipping")
-        assert "no room to spare" not in engine.schedule.explain()
+        assert_plain(engine, model, repeated, batch, path="whole skipping")
+        assert "no room for the replay" not in engine.schedule.explain()
         repeats[0] = 16
         engine.backward(batch)
-        assert "no room to spare" in engine.schedule.explain()
+        assert "no room for the replay" in engine.schedule.explain()
     assert peak() <= 40 * MIB

@@ -1,6 +1,6 @@
 """Each reason for which a module does not run as microbatches.
 
-The planner of a budget takes seconds to measure a model, so these tests make the attempt that it would choose.
+The planner of a budget takes seconds to measure a model, so these tests make the run that it would choose.
 """
 
 import random
@@ -12,13 +12,14 @@ from torch import nn
 from torch.nn import functional as F
 
 from tests.support.texts import assert_close, gradients
-from wavelet.decisions.refusal import Code, Feature, Refused
+from wavelet import BudgetWarning
 from wavelet.devices import make_device
-from wavelet.engine.runner.inside import independence
+from wavelet.engine.runner.caches import CacheIsRead
 from wavelet.engine.runner.inside.history import ModuleHistory
-from wavelet.engine.runner.inside.modules import InsideModules
+from wavelet.engine.runner.inside.modules import InsideModules, PlanAgain
 from wavelet.engine.runner.model import Model
-from wavelet.optimizations.microbatches.split import SplitRequest
+from wavelet.microbatches.rehearsal import RehearsalClock
+from wavelet.microbatches.split import SplitRequest
 from wavelet.waves.executor import Executor
 
 SAMPLES, WIDTH = 12, 3
@@ -52,20 +53,29 @@ def has_unchecked(inputs):
     return bool((inputs[:, 0] == UNCHECKED).any())
 
 
-def replanned(reason=None):
-    return pytest.raises(Refused, match=reason, check=lambda error: error.refusal.feature is Feature.PLAN)
+_histories = []
 
 
 @contextmanager
-def attempting(encoder, known=None, **options):
-    """Yield an attempt that runs the encoder as three microbatches, and asks for a new plan if it must not."""
+def replanned(reason="", error=PlanAgain):
+    """The last run refuses the encoder for this reason, and ends with this error."""
+    with pytest.raises(error):
+        yield
+    assert reason in _histories.pop().refused[""]
+
+
+@contextmanager
+def in_microbatches(encoder, known=None, **options):
+    """Yield what runs the encoder as three microbatches, and asks for a new plan if it must not."""
     cpu = torch.device("cpu")
     model = Model(encoder, torch.optim.SGD(encoder.parameters()), compile=False)
-    request = SplitRequest(count=3, min_count=1, trim=True, threads=1, overlaps=False, padding_ids=[0], sides_of=None)
-    executor = Executor(cpu, TIMEOUT)
+    request = SplitRequest(3, min_count=1, trims=True, skips=False, overlaps=False, padding_ids=[0], arithmetic=None)
+    executor, history = Executor(cpu, TIMEOUT), known or ModuleHistory()
+    _histories[:] = [history]
+    options = {"may_stop": True, **options}
     try:
         yield InsideModules(
-            model, make_device(cpu, 1), executor, TIMEOUT, known or ModuleHistory(), request, 2**30, **options
+            model, make_device(cpu, 1), executor, RehearsalClock(), TIMEOUT, history, request, 2**30, **options
         )
     finally:
         executor.close()
@@ -81,12 +91,11 @@ def usual_loss(encoder):
 
 
 def run_inside(encoder, loss=usual_loss, known=None, **options):
-    with attempting(encoder, known, **options) as attempt:
-        with attempt.forward(None, ()):
+    with in_microbatches(encoder, known, **options) as inside:
+        with inside.forward():
             value = loss(encoder)
         value.backward()
-        attempt.verify()
-    return attempt
+    return inside
 
 
 def test_an_independent_module_runs_as_microbatches():
@@ -102,14 +111,8 @@ def keeping_features(encoder, features, inputs):
     return features
 
 
-def keeping_rare_features(encoder, features, inputs):
-    return keeping_features(encoder, features, inputs) if has_unchecked(inputs) else features
 
 
-def with_a_caught_side_effect(encoder, features, inputs):
-    with suppress(Exception):
-        torch.rand((), generator=torch.Generator())
-    return features
 
 
 def with_a_rare_write_to_its_inputs(encoder, features, inputs):
@@ -123,10 +126,10 @@ def rarely(change):
 
 
 REFUSED_MODULES = {
-    "coupled outputs": (lambda encoder, features, inputs: features + inputs.mean(0), "its outputs depend on the other"),
+    "coupled outputs": (lambda encoder, features, inputs: features + inputs.mean(0), "depend on the other samples"),
     "coupled gradient": (
         lambda encoder, features, inputs: features + (features - features.detach()) * inputs.mean(0),
-        "its gradient depends on the other samples",
+        "depend on the other samples",
     ),
     "no rows": (lambda encoder, features, inputs: encoder.narrow.bias * 1, "returns nothing for each sample"),
     "entry for each sample": (lambda encoder, features, inputs: features.unbind(), "another structure for fewer"),
@@ -135,13 +138,10 @@ REFUSED_MODULES = {
         lambda encoder, features, inputs: (features, torch.tensor(has_unchecked(inputs))),
         "returns a value for the whole batch",
     ),
-    "attribute": (keeping_features, "the forward changes 'kept'"),
-    "caught side effect": (with_a_caught_side_effect, "a random generator of its own"),
-    "rare attribute": (keeping_rare_features, "its forward changes 'kept'"),
+    "attribute": (keeping_features, "its forward changes 'kept'"),
     "rare write": (with_a_rare_write_to_its_inputs, "it changes its arguments"),
     "rare structure": (rarely(lambda features: {"features": features}), "another structure for other samples"),
     "rare dtype": (rarely(lambda features: features.double()), "other shapes than in the check"),
-    "rare operator": (rarely(lambda features: features.cumsum(0)), "make it use CumsumBackward0"),
 }
 
 
@@ -164,12 +164,10 @@ def test_a_module_that_changes_its_state_is_refused_before_it_is_measured():
     assert not any(sizes)
 
 
-@pytest.mark.parametrize("is_rare", [False, True], ids=["always", "rarely"])
-def test_a_module_may_not_use_a_graph_that_is_none_of_its_arguments(is_rare):
-    def finish(encoder, features, inputs):
-        return features * (factor if has_unchecked(inputs) or not is_rare else 1)
 
-    encoder = Encoder(finish)
+
+def test_a_module_may_not_use_a_graph_that_is_none_of_its_arguments():
+    encoder = Encoder(lambda encoder, features, inputs: features * (factor if has_unchecked(inputs) else 1))
     factor = encoder.narrow.bias * 2
     with replanned("a tensor with a gradient that is none of its arguments"):
         run_inside(encoder)
@@ -230,8 +228,17 @@ REFUSED_LOSSES = {
 @pytest.mark.parametrize("case", REFUSED_LOSSES)
 def test_a_loss_is_refused(case):
     loss, reason = REFUSED_LOSSES[case]
-    with replanned(reason):
+    with replanned(reason, RuntimeError if case == "changed inputs" else PlanAgain):  # a backward cannot begin again
         run_inside(Encoder(), loss)
+
+
+def test_a_module_runs_whole_with_a_warning_where_other_ranks_wait():
+    encoder = Encoder(REFUSED_MODULES["coupled outputs"][0])
+    with pytest.warns(BudgetWarning, match="may exceed the budget: the model runs whole"):
+        assert not run_inside(encoder, may_stop=False).ran
+    found = gradients(encoder)
+    usual_loss(encoder).backward()
+    assert_close(found, gradients(encoder))
 
 
 def test_a_refusal_stops_the_loss_at_once():
@@ -272,7 +279,7 @@ def test_an_activation_that_leaves_the_module_on_the_side_is_refused():
 def test_a_forward_that_gives_another_result_the_second_time_is_refused():
     draw = random.Random(0)
     encoder = Encoder(lambda encoder, features, inputs: features * (1 + draw.random() * has_unchecked(inputs)))
-    with replanned("another result when it is repeated"):
+    with replanned("another result when it is repeated", RuntimeError):
         run_inside(encoder)
 
 
@@ -297,32 +304,23 @@ def reading_padding(encoder):
     return encoder(torch.ones(*mask.shape, WIDTH) * mask[..., None], mask).square().mean()
 
 
-def test_padding_of_the_outputs_stays_unless_a_check_of_skipping_has_passed():
-    assert not run_inside(Encoder(), reading_padding).is_trimmed
 
 
-def test_a_gradient_at_trimmed_padding_is_refused(monkeypatch):
-    # As when the check of skipping has found that the loss does not read the padding.
-    monkeypatch.setattr(independence, "_is_padding_unread", lambda *_: True)
-    with replanned("the loss depends on the padding"):
-        run_inside(Encoder(), reading_padding)
 
 
-@pytest.mark.parametrize(("earlier", "width"), [(8, 1), (1, 9)], ids=["after some batches", "for wider samples"])
-def test_the_check_is_repeated(earlier, width):
-    def loss(encoder):
-        return contrast(encoder(samples(), torch.ones(SAMPLES, width if strength else 1)))
 
-    def couple(encoder, features, inputs, _):  # without a new node, and not through a factor of zero
-        return features + (inputs.mean(0) if strength else torch.zeros(WIDTH))
 
-    encoder, known = Encoder(couple), ModuleHistory()
-    strength = 0
-    for _ in range(earlier):
-        run_inside(encoder, loss, known)
-    strength = 1
-    with pytest.warns(UserWarning, match="passed an earlier check"), replanned("other samples"):
-        run_inside(encoder, loss, known)
+def test_padding_stays_unless_a_measurement_has_shown_that_the_loss_does_not_read_it():
+    encoder = Encoder()
+    assert not run_inside(encoder, reading_padding).schedule().trimmed
+    found = gradients(encoder)
+    reading_padding(encoder).backward()
+    assert_close(found, gradients(encoder))
+
+
+def test_a_gradient_that_begins_to_reach_trimmed_padding_raises():
+    with replanned("has begun to read its outputs at the padding", RuntimeError):
+        run_inside(Encoder(), reading_padding, ModuleHistory(is_padding_read=False))
 
 
 class TinyCache:
@@ -340,7 +338,7 @@ def reading_the_cache(encoder):
 
 
 def test_a_cache_that_microbatches_have_dropped_cannot_be_read():
-    with pytest.raises(Refused, check=lambda error: error.refusal.code is Code.READS_CACHE):
+    with pytest.raises(CacheIsRead):
         run_inside(Encoder(caching), reading_the_cache)
 
 

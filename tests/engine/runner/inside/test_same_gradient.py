@@ -2,7 +2,6 @@
 
 import copy
 import gc
-import random
 from unittest import mock
 
 import pytest
@@ -18,7 +17,6 @@ from tests.support.models import assert_same
 from tests.support.texts import Text, assert_close, assert_plain, gradients, next_token, pooled, texts
 from tests.support.torch_versions import IS_OLDEST
 from wavelet.engine.runner.inside import passes
-from wavelet.optimizations.skipping import fast_path
 
 
 def in_batch(left, right):
@@ -121,7 +119,7 @@ def test_microbatches_of_similar_length_lose_their_padding(padding):
     forward = model.forward
     model.forward = lambda ids, mask: tokens.append(ids.numel()) or forward(ids, mask)
     with wavelet.Wavelet(model, None, negatives, budget=4 * MIB) as engine:
-        assert_plain(engine, model, negatives, batch, path="inside skipping")
+        assert_plain(engine, model, negatives, batch, path="inside trimmed")
         for _ in range(3):  # the first ones measure too
             tokens.clear()
             engine.backward(batch)
@@ -153,11 +151,10 @@ def test_dropout_gives_the_gradient_of_the_same_microbatches_without_recomputati
         return assembly
 
     model, batch, found = Text(width=32, depth=3, dropout=0.3), batch_of(), []
-    any_operators = mock.patch.object(fast_path, "require_checked_operators")
     with wavelet.Wavelet(model, None, negatives, budget=4 * MIB, **options) as engine:
         for first in (*[passes.Passes.first] * 4, kept):  # the first two settle the microbatches
             torch.manual_seed(1)
-            with mock.patch.object(passes.Passes, "first", first), any_operators:
+            with mock.patch.object(passes.Passes, "first", first):
                 found = [*found[-2:], (engine.backward(batch).loss, torch.rand(()), gradients(model))]
             assert engine.schedule.name == "inside modules"
     assert found[0][:2] == found[1][:2] == found[2][:2]
@@ -208,29 +205,12 @@ def test_a_module_that_couples_samples_leaves_the_microbatches_to_those_inside_i
     model = Coupled(COUPLINGS[case])
     with wavelet.Wavelet(model, None, of_coupled, budget=4 * MIB) as engine:
         for seed in range(2):
-            assert_plain(engine, model, of_coupled, batch_of(seed), path="inside skipping")
+            assert_plain(engine, model, of_coupled, batch_of(seed), path="inside trimmed")
             assert inside(engine) == ["text"]
 
 
-def test_a_coupling_that_only_a_rare_sample_switches_on_is_noticed():
-    model, batch = Coupled(lambda x, _: x), batch_of()
-    forward, batch["is_rare"] = model.forward, torch.arange(64) == 5
-    model.forward = lambda batch: forward(batch).cumsum(0) if batch["is_rare"].any() else forward(batch)
-    with wavelet.Wavelet(model, None, of_coupled, budget=4 * MIB) as engine:
-        assert_plain(engine, model, of_coupled, batch, path="inside skipping")
-    assert inside(engine) == ["text"]
 
 
-def test_a_module_that_begins_to_couple_samples_is_checked_at_once():
-    model = Coupled(lambda x, model: x + x.softmax(0) if model.couples else x)
-    with wavelet.Wavelet(model, None, of_coupled, budget=4 * MIB) as engine:
-        model.couples = False
-        assert_plain(engine, model, of_coupled, batch_of(), path="inside skipping")
-        assert inside(engine) == [""]
-        model.couples = True
-        with pytest.warns(wavelet.ScheduleWarning, match="passed an earlier check"):
-            assert_plain(engine, model, of_coupled, batch_of(1), path="inside skipping")
-        assert inside(engine) == ["text"]
 
 
 @pytest.mark.ci_cases("options0-<lambda>1", "options1-<lambda>2")
@@ -261,23 +241,10 @@ def test_padding_that_a_loss_may_rely_on_without_a_gradient_stays(returned):
         return in_batch(*first.chunk(2)) * (per_token != 0).float().mean()
 
     with wavelet.Wavelet(model, None, loss, budget=4 * MIB) as engine:
-        assert_plain(engine, model, loss, batch_of(), path="inside skipping")
+        assert_plain(engine, model, loss, batch_of(), path="inside")
     assert inside(engine) == [""]
-    assert engine.schedule.computed < 1
 
 
-def test_a_loss_that_begins_to_read_the_padding_is_repeated():
-    model, weight = Text(width=32, depth=3), torch.zeros(())
-
-    def loss(model, batch):
-        tokens = model(batch["ids"], batch["attention_mask"])
-        return in_batch(*tokens[:, 0].chunk(2)) + weight * tokens.square().mean()
-
-    with wavelet.Wavelet(model, None, loss, budget=4 * MIB) as engine:
-        for is_read in (False, True):
-            weight.fill_(is_read)
-            assert_plain(engine, model, loss, batch_of(), path="inside" if is_read else "inside skipping")
-            assert (engine.schedule.name, engine.schedule.trimmed) == ("inside modules", not is_read)
 
 
 def test_a_hook_gets_the_whole_batch():
@@ -288,21 +255,10 @@ def test_a_hook_gets_the_whole_batch():
         return negatives(model, batch) + seen.pop()[:, 0].std(0).mean()
 
     with wavelet.Wavelet(model, None, loss, budget=5 * MIB) as engine:
-        assert_plain(engine, model, loss, batch_of(), path="inside skipping")
+        assert_plain(engine, model, loss, batch_of(), path="inside")
     assert inside(engine) == [f"layers.{at}" for at in range(6)]
-    assert engine.schedule.computed == pytest.approx(batch_of()["attention_mask"].float().mean().item(), abs=0.02)
 
 
-def test_a_forward_that_cannot_be_repeated_is_found_out():
-    draw = random.Random(0)
-    model = Coupled(lambda x, model: x * (1 + draw.random() * model.is_noisy))
-    with wavelet.Wavelet(model, None, of_coupled, budget=4 * MIB) as engine:
-        for is_noisy in (False, True):
-            model.is_noisy = is_noisy
-            assert_plain(
-                engine, model, of_coupled, batch_of(), path="inside skipping"
-            )  # the loss does not depend on that factor
-            assert inside(engine) == ["text" if is_noisy else ""]
 
 
 @pytest.mark.parametrize("microbatches", [None, 1])
@@ -315,7 +271,7 @@ def test_weights_that_the_loss_freezes_for_one_call_get_no_gradient_from_it(micr
 
     model = Text(width=32, depth=3)
     with wavelet.Wavelet(model, None, loss, budget=8 * MIB, microbatches=microbatches) as engine:
-        assert_plain(engine, model, loss, batch_of(), path="whole" if microbatches else "inside skipping")
+        assert_plain(engine, model, loss, batch_of(), path="whole" if microbatches else "inside trimmed")
     assert ("recomputed" if microbatches else "inside the model") in engine.schedule.reason
 
 
@@ -355,7 +311,7 @@ def test_outputs_that_share_their_memory_and_are_written_stay_whole():
 
     model = Coupled(lambda x, _: (x, x[:, :8]))
     with wavelet.Wavelet(model, None, loss, budget=4 * MIB) as engine:
-        assert_plain(engine, model, loss, batch_of(), path="inside skipping")
+        assert_plain(engine, model, loss, batch_of(), path="inside trimmed")
     assert inside(engine) == ["text"]
 
 
@@ -388,7 +344,7 @@ def test_an_error_loses_no_gradient_and_leaves_the_model_as_it_was():
             engine.backward({**batch, "ids": batch["ids"] * 9})
         assert all(each.grad is None or each.grad.equal(old) for each, old in zip(model.parameters(), before))  # noqa: B905
         model.zero_grad()
-        assert_plain(engine, model, negatives, batch, path="inside skipping")
+        assert_plain(engine, model, negatives, batch, path="inside trimmed")
     assert inside(engine) == [""]
     assert not any("forward" in vars(each) for each in model.modules())
 
@@ -415,7 +371,7 @@ def test_ten_times_the_samples_take_ten_times_the_tokens_and_no_garbage_stays(pe
     gc.disable()
     try:
         for size in (32, 320):
-            with wavelet.Wavelet(model, None, negatives, budget=size * MIB // 16) as engine:
+            with wavelet.Wavelet(model, None, negatives, budget=size * MIB // 16, trim=False) as engine:
                 for _ in range(6):
                     tokens.clear()
                     engine.backward(batch_of(size=size))
@@ -457,5 +413,5 @@ def test_clip_runs_each_tower_as_microbatches_under_autocast_too():
             torch.autocast("cpu", enabled=tolerance > 1e-5),
             wavelet.Wavelet(model, None, loss, budget="5MiB") as engine,
         ):
-            assert_plain(engine, model, loss, batch, tolerance, path="inside skipping")
+            assert_plain(engine, model, loss, batch, tolerance, path="inside trimmed")
         assert sorted(inside(engine)) == ["text_model", "vision_model"]

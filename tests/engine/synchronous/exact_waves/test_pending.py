@@ -30,7 +30,6 @@ from wavelet.exchange import AllReduce
 from wavelet.exchange.sync.halves import AllReduceInHalves, ArrivingGradients, ScatteredSum
 from wavelet.exchange.sync.ordered import OrderedAllReduce
 from wavelet.exchange.transport.transfer import Transfer
-from wavelet.optimizations.kernels import products
 
 from .scenarios import SCENARIOS, Usual, WithoutOptimizations, is_withheld, overlapping
 

@@ -46,6 +46,20 @@ def assert_same_buffers(model, reference):
         torch.testing.assert_close(found, wanted)
 
 
+def schedules_of_steps(engine):
+    """Return a dict that gets the schedule of each batch, by its number."""
+    core, found = engine.runtime._core, {}
+    finished = core.finished
+
+    def noting(*arguments):
+        step = finished(*arguments)
+        found[step.number] = engine.schedule
+        return step
+
+    core.finished = noting
+    return found
+
+
 def compare(model, make_loss, updates, **options):
     """Assert that each update has the plain loop's gradient, losses, buffers and random state.
 
@@ -53,6 +67,7 @@ def compare(model, make_loss, updates, **options):
     """
     reference, plain_loss, schedules = copy.deepcopy(model), make_loss(), []
     with wavelet.Wavelet(model, None, make_loss(), **PLAIN_KERNELS | options) as engine:
+        of_steps = schedules_of_steps(engine)
         for number, batches in enumerate(updates):
             torch.manual_seed(number)
             steps = engine.backward_many(batches, scale=1 / len(batches))
@@ -65,7 +80,7 @@ def compare(model, make_loss, updates, **options):
             assert torch.equal(random_state, torch.get_rng_state())
             assert_close(gradients(model), gradients(reference))
             assert_same_buffers(model, reference)
-            schedules.append([step.schedule for step in steps])
+            schedules.append([of_steps[step.number] for step in steps])
         schedules[-1][-1] = engine.schedule  # which also says why nothing has overlapped
     return schedules
 

@@ -1,6 +1,7 @@
 """A forward that would disturb the backward beside it, or that fails, leaves the plain loop's results."""
 
 import copy
+import threading
 
 import numpy
 import pytest
@@ -10,15 +11,15 @@ from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
 import wavelet
-from tests.support.logs import Log
-from tests.support.texts import Text, assert_close, gradients, logits, next_token, texts
+from tests.support.texts import assert_close, gradients
 from wavelet.engine.synchronous.overlap.batches import OverlappedBatches
-from wavelet.waves.overlap.hazards import Hazards
+from wavelet.waves.backward import Backward
+from wavelet.waves.overlap import valley
+from wavelet.waves.turns import Turns
 
 from .cases import PLAIN_KERNELS, assert_same_buffers, classify, cnn, compare, images, overlaps, update_of
 
 UPDATES = [update_of(number) for number in range(3)]
-WRITES = "writes to a tensor that the previous batch's backward reads"
 
 
 def gained(model, batch, gain):
@@ -74,15 +75,6 @@ def writes_to_a_weight_through_numpy():
     return loss
 
 
-def moves_a_teacher():
-    """No backward reads it, but each batch would keep a copy in order to undo the write."""
-    teacher = nn.Linear(2, 2)
-
-    def loss(model, batch):
-        teacher.bias.data.mul_(0.9)
-        return classify(model, batch)
-
-    return loss
 
 
 def replaces_a_parameter():
@@ -138,14 +130,11 @@ def recomputes():
     return loss
 
 
-def catches_the_refusal():
+def writes_in_place():
     gain = torch.ones(8, 1, 1)
 
     def loss(model, batch):
-        try:
-            gain.mul_(1.1)
-        except Exception:
-            batch = batch | {"classes": 0 * batch["classes"]}
+        gain.mul_(1.1)
         return gained(model, batch, gain)
 
     return loss
@@ -178,12 +167,34 @@ RESETS = {
 }
 
 
-@pytest.mark.without_audits("the audit of a pair might find the race too")
+@pytest.fixture
+def late_backwards(monkeypatch):
+    """A backward begins only when the next forward waits for it or has ended, so a missing wait changes the result."""
+    may_begin, run, wait = threading.Event(), Backward.run, Turns.wait
+
+    def running(backward):
+        if threading.current_thread() is not threading.main_thread():
+            may_begin.wait()
+        run(backward)
+
+    def waiting(turns, *arguments):
+        if threading.current_thread() is not threading.main_thread():
+            return wait(turns, *arguments)
+        may_begin.set()
+        try:
+            return wait(turns, *arguments)
+        finally:
+            may_begin.clear()
+
+    monkeypatch.setattr(Backward, "run", running)
+    monkeypatch.setattr(Turns, "wait", waiting)
+    monkeypatch.setattr(valley, "MARGIN", 100)  # no forward waits for memory
+
+
 @pytest.mark.parametrize("how", RESETS)
-def test_a_write_to_a_state_that_is_carried_over(how):
-    schedules = compare(cnn(), carrying_a_state(RESETS[how]), [update_of(0, 5)], audit=None, microbatches=1)
-    assert overlaps(schedules) == [[1] * 5]
-    assert WRITES in schedules[-1][-1].reason
+def test_a_write_to_a_state_that_is_carried_over(how, late_backwards):
+    schedules = compare(cnn(), carrying_a_state(RESETS[how]), [update_of(0, 5)], microbatches=1)
+    assert overlaps(schedules) == [[1, 1, 3, 3, 3]]
 
 
 def test_a_state_that_is_carried_over_and_only_read_overlaps():
@@ -199,74 +210,65 @@ def scales_by_running_statistics():
     return loss
 
 
-HAZARDS = {
-    scales_by_running_statistics: WRITES,
-    writes_through_data: WRITES,
-    writes_through_numpy: WRITES,
-    trains_then_evaluates: WRITES,
-    catches_the_refusal: WRITES,
-    replaces_the_data_of_a_tensor: WRITES,
-    moves_a_teacher: "the forward changes 'Linear.bias'",
-    replaces_a_parameter: "changes it",
-    reads_the_gradient: "uses a tensor's .grad",
-    runs_a_backward: "runs a backward of its own",
-    freezes_for_a_while: "freezes a parameter",
+WAITING = [
+    scales_by_running_statistics,
+    writes_through_data,
+    trains_then_evaluates,
+    writes_in_place,
+    replaces_the_data_of_a_tensor,
+    replaces_a_parameter,
+    writes_to_a_weight_through_numpy,
+    reads_the_gradient,
+    freezes_for_a_while,
+]
+RUNNING_ALONE = {
+    writes_through_numpy: "shared with NumPy",
     hooks_an_activation: "registers a gradient hook",
     recomputes: "recomputes or unpacks",
 }
 
 
-@pytest.mark.without_audits("the audit of a pair would find most of these too")
-@pytest.mark.parametrize("make_loss", HAZARDS)
-def test_a_forward_that_would_disturb_the_backward(make_loss):
-    schedules = compare(cnn(), make_loss, [update_of(0, 5)], audit=None)
+@pytest.mark.parametrize("make_loss", WAITING)
+def test_a_forward_that_would_disturb_the_backward_waits(make_loss, late_backwards):
+    assert overlaps(compare(cnn(), make_loss, [update_of(0, 5)], microbatches=1)) == [[1, 1, 3, 3, 3]]
+
+
+@pytest.mark.parametrize("make_loss", RUNNING_ALONE)
+def test_a_backward_that_no_wait_would_protect_runs_alone(make_loss, late_backwards):
+    schedules = compare(cnn(), make_loss, [update_of(0, 5)], microbatches=1)
     assert overlaps(schedules) == [[1] * 5]
-    assert HAZARDS[make_loss] in schedules[-1][-1].reason
+    assert RUNNING_ALONE[make_loss] in schedules[-1][-1].reason
 
 
-@pytest.mark.without_audits("the audit of a pair would find it too")
-def test_an_embedding_that_renormalizes_its_weight():
+def test_a_backward_inside_the_loss_is_weighed_as_in_single_steps(late_backwards):
+    def train(run):
+        model, loss = cnn(), runs_a_backward()
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        with wavelet.Wavelet(model, optimizer, loss, accumulate=5, microbatches=1) as engine:
+            run(engine, [images(seed, size=4 + seed) for seed in range(5)])
+        return list(model.parameters()), engine.schedule.batches
+
+    found, num_overlapping = train(wavelet.Wavelet.step_many)
+    wanted, _ = train(lambda engine, batches: list(map(engine.step, batches)))
+    assert num_overlapping == 3
+    assert_close(found, wanted)
+
+
+def test_an_embedding_that_renormalizes_its_weight(late_backwards):
     def loss(model, batch):
         return (model(batch["classes"]) @ model.weight.T).square().mean()
 
     torch.manual_seed(0)
     model = nn.Embedding(5, 4, max_norm=0.5)
     batches = [{"classes": torch.tensor([index])} for index in range(5)]
-    schedules = compare(model, lambda: loss, [batches], audit=None, microbatches=1)
-    assert overlaps(schedules) == [[1] * 5]
+    schedules = compare(model, lambda: loss, [batches], microbatches=1)
+    assert overlaps(schedules) == [[1, 1, 3, 3, 3]]
 
 
-def test_a_write_to_a_parameter_that_no_call_shows():
-    def loss(model, batch):
-        with torch.no_grad(), torch._C.DisableTorchFunction():  # as in an extension
-            model[3].weight.mul_(0.9)
-        return classify(model, batch)
-
-    with wavelet.Wavelet(cnn(), None, loss, microbatches=1) as engine:
-        engine.backward_many(update_of(0, 5))
-        assert WRITES in engine.schedule.reason
 
 
-def test_no_audit_writes_to_a_weight_through_numpy():
-    schedules = compare(cnn(), writes_to_a_weight_through_numpy, UPDATES, microbatches=1)
-    assert "gives it to NumPy" in schedules[-1][-1].reason
 
 
-def test_a_write_to_a_weight_outside_the_model_that_begins_inside_a_call():
-    def make_loss():
-        gain = nn.Parameter(torch.ones(8, 1, 1), requires_grad=False)
-
-        def loss(model, batch):
-            if len(batch["classes"]) == 3:
-                gain.data.mul_(2)
-            return gained(model, batch, gain)
-
-        return loss
-
-    updates = [UPDATES[0], [*UPDATES[1][:2], images(0, size=3)]]
-    schedules = compare(cnn(), make_loss, updates, microbatches=1)
-    assert overlaps(schedules)[-1] == [2, 2, 1]
-    assert WRITES in schedules[-1][-1].reason
 
 
 def test_batches_that_bring_a_graph_of_their_own():
@@ -300,79 +302,14 @@ def _late_backwards(monkeypatch):
     monkeypatch.setattr("wavelet.waves.overlap.valley.MARGIN", 10)
 
 
-@pytest.mark.usefixtures("_late_backwards")
-def test_the_audit_finds_what_no_guard_does(monkeypatch):
-    monkeypatch.setattr(Hazards, "after_forward", lambda *_: None)
-    schedules = compare(cnn(), writes_through_numpy, UPDATES[:2])
-    assert overlaps(schedules) == [[1] * 4] * 2
-    assert "an audit has found that to change the gradient" in schedules[-1][-1].reason
 
 
-@pytest.mark.usefixtures("_late_backwards")
-@pytest.mark.parametrize("name", ["loss", "buffers"])
-def test_the_audit_finds_a_forward_that_reads_what_the_backward_before_it_writes(name):
-    """A hook on a node counts the backwards, and the gradient does not depend on that count."""
-
-    def loss(model, batch):
-        value = classify(model, batch)
-        value.grad_fn.register_prehook(lambda _: model.backwards.append(None))
-        if name == "loss":
-            return value + len(model.backwards)
-        model.seen.fill_(len(model.backwards))
-        return value
-
-    model = cnn()
-    model.backwards, model.seen = [], nn.Buffer(torch.zeros((), dtype=torch.int64))
-    schedules = compare(model, lambda: loss, UPDATES[:1], microbatches=1)
-    assert overlaps(schedules) == [[1] * 4]
-    assert f"an audit has found that to change the {name}" in schedules[-1][-1].reason
 
 
-def test_a_pair_that_is_not_finite_permits_nothing():
-    with wavelet.Wavelet(cnn(), None, classify, microbatches=1) as engine:
-        engine.backward_many(UPDATES[0][:2])
-        steps = engine.backward_many([batch | {"images": batch["images"] / 0} for batch in UPDATES[1][:2]])
-        assert [step.schedule.batches for step in steps] == [1, 1]
-        assert engine.backward_many(UPDATES[2])[-1].schedule.batches > 1, "a later pair is tried"
 
 
-def test_a_new_line_is_audited_before_it_counts():
-    """From its third batch on, the second update reads the padding. Only that batch is called more than once."""
-    log = Log()
-
-    def make_loss():
-        calls = [0]
-
-        def loss(model, batch):
-            calls[0] += 1
-            log.append(calls[0])
-            value = next_token(model, batch)
-            return value + logits(model, batch).detach().mean() if calls[0] > 6 else value
-
-        return loss
-
-    updates = [update_of(number, 4, texts) for number in range(2)]
-    schedules = compare(Text(), make_loss, updates, microbatches=1, skip=True)
-    assert overlaps(schedules)[1][:3] == [2, 2, 1]
-    assert [list(log).count(call) for call in (5, 6)] == [2, 2], "once for each side"
 
 
-def test_a_gradient_at_the_padding_repeats_all_batches():
-    """Only the backward shows it, when the gradients of the batches have been added up."""
-
-    def loss(model, batch):
-        return (logits(model, batch).square().mean(2) * batch["weights"]).mean()
-
-    def weighted(seed):
-        batch = texts(seed)
-        mask = batch["attention_mask"].float()
-        return {"ids": batch["ids"], "attention_mask": batch["attention_mask"], "weights": mask + (seed == 5)}
-
-    updates = [update_of(number, 4, weighted) for number in range(2)]
-    schedules = compare(Text(), lambda: loss, updates, microbatches=1, skip=True)
-    assert overlaps(schedules)[0] == [1, 1, 2, 2]
-    assert schedules[0][-1].computed < 1
-    assert overlaps(schedules)[1][0] == 1
 
 
 @pytest.mark.parametrize("error", [ValueError, KeyboardInterrupt])

@@ -65,7 +65,6 @@ def peak_of(work):
 
 
 @pytest.mark.parametrize("sizes", [(8, 8), (4, 8), (8, 4)])
-@pytest.mark.without_audits("the audit's own tensors would count")
 def test_two_waves_stay_within_a_quarter_above_one(pool, late_backwards, sizes):
     model, batches = cnn(depth=16), [images(seed, size, pixels=32) for seed, size in enumerate(sizes)]
     one_wave = peak_of(lambda: [classify(model, batch).backward() for batch in batches])

@@ -2,7 +2,6 @@
 
 import warnings
 from functools import lru_cache
-from unittest import mock
 
 import pytest
 import torch
@@ -10,14 +9,10 @@ from torch import nn
 
 import wavelet
 from tests.devices.cuda_stand_in import install
-from tests.emulated_cuda import gpu
 from tests.emulated_cuda.worker import on_cuda
 from tests.support import on_gpu
 from tests.support.texts import assert_close, gradients
 from wavelet.devices.cuda import TwoStreams
-from wavelet.engine.runner.audit import runs
-from wavelet.engine.synchronous.overlap import overlapper
-from wavelet.safety.checks.probe import TOLERANCE_IN_16_BITS
 from wavelet.tools.bench.paper import measuring
 
 from .cases import assert_same_buffers, classify, cnn, update_of
@@ -111,20 +106,6 @@ def test_the_bench_reports_what_each_stream_reserves(machine, monkeypatch):
         assert 1.7 * step_bytes("shared") < step_bytes("separate")
 
 
-@on_cuda
-def test_the_audit_allows_for_an_autocast_inside_the_model():
-    def loss(model, batch):
-        with torch.autocast("cuda", torch.bfloat16):
-            return model(batch).float().square().mean()
-
-    model = nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 8)).cuda()
-    with (
-        mock.patch.object(overlapper, "audit_pair", wraps=overlapper.audit_pair) as audit_pair,
-        wavelet.Wavelet(model, None, loss, streams="separate") as engine,
-    ):
-        engine.backward_many([torch.randn(4, 8) for _ in range(4)])
-    assert engine.schedule.batches == 2
-    assert audit_pair.call_args.args[-1] == TOLERANCE_IN_16_BITS
 
 
 def test_without_the_option_a_gpu_has_one_stream(machine):
@@ -149,26 +130,6 @@ def test_two_streams_with_skipping_under_autocast():
             engine.backward(batches[0])
 
 
-@on_cuda
-def test_an_audit_neither_copies_nor_refuses_what_is_recorded_for_a_stream():
-    frozen = nn.Sequential(*(nn.Linear(512, 512) for _ in range(16))).requires_grad_(False)
-    model = nn.Sequential(nn.LayerNorm(512), frozen).cuda()
-    model.register_buffer("gains", torch.ones(1, 512).cuda())
-
-    def loss(model, batch):
-        return (model(batch) * model.gains.expand_as(batch)).square().mean()
-
-    before = torch.cuda.memory_allocated()
-    with (
-        wavelet.Wavelet(model, None, loss, streams="separate") as engine,
-        gpu.counting() as counts,
-        mock.patch.object(runs, "Sandbox", wraps=runs.Sandbox) as audit,
-    ):
-        for _ in range(2):
-            engine.backward_many([torch.randn(8, 512) for _ in range(4)])
-    assert engine.schedule.batches == 4
-    assert audit.called
-    assert counts.peak - before < 0.5 * sum(weight.nbytes for weight in frozen.parameters())
 
 
 def test_only_the_users_own_needless_record_stream_warns(machine, monkeypatch):

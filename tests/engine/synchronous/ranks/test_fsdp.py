@@ -114,10 +114,6 @@ def schedules_of_two_classes(rank, size):
     return engine.schedule
 
 
-def test_a_head_with_one_row_on_each_rank_leaves_a_gradient_to_audit():
-    for schedule in run(schedules_of_two_classes, 2):
-        assert schedule.computed < 1, schedule
-        assert schedule.audit is not None
 
 
 def reason_for_unsplit_batches_without_padding(rank, size):

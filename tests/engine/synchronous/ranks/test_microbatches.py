@@ -11,9 +11,7 @@ from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 
 import wavelet
-from tests.engine.runner.attempts.test_undoing import needs_labels, partly_labelled
 from tests.exchange.ranks import run, run_all
-from tests.optimizations.microbatches.test_every_batch import distance_over_padding
 from tests.support.models import assert_same, trained_weights
 from tests.support.texts import (
     Text,
@@ -135,11 +133,6 @@ def fail_on_one_rank(rank, size, how):
     return [each.microbatches > 1 for each in schedules], schedules[0].trimmed
 
 
-def test_ranks_stay_in_step_when_one_repeats_its_batch_whole():
-    cases = ["raises", "raises under DDP", "padding", "padding under DDP"]
-    for how, (first, second) in zip(cases, run_all(fail_on_one_rank, 2, [(each,) for each in cases]), strict=True):
-        assert first == ([True] * 5, True)
-        assert second[0] == [True, "raises" not in how, True, True, True]
 
 
 def weigh_by_hand(rank, size):

@@ -171,9 +171,7 @@ class InsidePlanner:
     def _plan(self, kind: str, rows: Rows, request: SplitRequest, fitting: Fitting, room: int) -> WholeBatchPlan:
         """Return the first plan that fits, or else the last that was tried. An unsharded batch is known not to fit."""
         is_sharded = self._model.is_sharded
-        # The outputs of microbatches are assembled in torch's usual layout.
-        switches = fitting.switches and replace(fitting.switches, channels_last=False, fast_convolutions=False)
-        whole = self._whole(kind, rows, request, switches, room)
+        whole = self._whole(kind, rows, request, fitting.switches, room)
         history = whole.history
         if is_sharded and not self._is_needed(kind, rows.batch):
             peak = peak_of(whole.bound((), is_inside=False))

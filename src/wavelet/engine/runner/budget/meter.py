@@ -19,6 +19,7 @@ from torch import nn
 
 from wavelet._utils._torch.autograd import ActivationDropped
 from wavelet._utils._torch.compiler import eager
+from wavelet._utils._torch.wrappers import abandon_forward
 from wavelet._utils.phases import Phase
 from wavelet.batch.padding import with_padding
 from wavelet.batch.shapes import shapes_in
@@ -205,6 +206,8 @@ class Meter:
             Rehearsal(self._model.module, self._device) as rehearsal,
             self._fast_path.scope(switches, Savings()),
         ):
+            if self._model.is_sharded:
+                rehearsal.callback(abandon_forward, self._model.module)
             rehearsal.shield(self._model.parameters)
             for parameter in self._model.parameters if has_gradients else ():
                 parameter.grad = torch.zeros_like(parameter) if parameter.requires_grad else None

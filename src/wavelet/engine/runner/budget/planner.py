@@ -57,8 +57,6 @@ from wavelet.waves.memory.plan import BudgetError
 
 _Result = TypeVar("_Result")
 
-_COPIES_OF_FILTERS = 4
-"""In channels-last, torch's backward of a convolution holds its weight and that weight's gradient in two layouts."""
 _BYTES_PER_SAVED_BYTE = 2
 """A sample's memory in the check as a multiple of its activations, which allows for the backward's temporaries."""
 _NO_SKIPPING = "the budget has no room for the replay that skipping may need"
@@ -197,7 +195,7 @@ class BudgetPlanner:
             split = self._chooser.split(context, request, limit)
         else:
             split = Split.whole(context.batch, FITS)
-        for switches, notes in self._switches_to_try(context, memory.room):
+        for switches, notes in self._switches_to_try(context):
             fit = self._fit(context, split, request, memory.room, switches)
             profile = self.record.profile_of(fit.split, fit.fitting, fit.recomputed, memory)
             # No kernel is worth a second forward that the plain loop would not need.
@@ -210,16 +208,15 @@ class BudgetPlanner:
             f"{too_small(profile, resting, fit.split, fit.recomputed)}{self.inside.obstacle(context.kind)}"
         )
 
-    def _switches_to_try(self, context: BatchContext, room: float) -> Iterator[tuple[Switches | None, list[str]]]:
+    def _switches_to_try(self, context: BatchContext) -> Iterator[tuple[Switches | None, list[str]]]:
         """Yield the kernels without skipping, and then none, each with what the user is told of it."""
         is_cpu = self._model.device.type == "cpu"
         # A given plan was measured without the kernels.
         if self._switches is None or self._given_plan is not None or not is_cpu or context.is_tiny:
             yield None, []
             return
-        kernels = replace(self._switches, skip=False)
-        if _COPIES_OF_FILTERS * self._model.largest_filter_bytes() > room:  # even a measurement would not fit
-            kernels = replace(kernels, channels_last=False, fast_convolutions=False)
+        # The image kernels choose their algorithms by the sizes and the values, so no measurement bounds their memory.
+        kernels = replace(self._switches, skip=False, channels_last=False, fast_convolutions=False)
         yield kernels, []
         yield None, [_NO_KERNELS]
 

@@ -37,6 +37,9 @@ _EXCESS = 1.1
 _NEGLIGIBLE = 0.25
 """The part of the room up to which a loose bound is good enough."""
 
+_AT_PADDING = 0, 100
+"""Two values that a loss which reads the padding tells apart, whether it sums it, compares it or takes a maximum."""
+
 
 @dataclass
 class WholeBatch:
@@ -89,11 +92,11 @@ class WholeBatch:
         if not self.history.has_unchecked_padding:
             return
         imitation = replace(self.make_inside(self.room), stand_in=lambda: None, may_stop=True)
-        usual, disturbed = (
-            self.meter.imitated_loss(self.rows.batch, replace(imitation, disturbs_padding=flag))
-            for flag in (False, True)
+        first, second = (
+            self.meter.imitated_loss(self.rows.batch, replace(imitation, at_padding=value))
+            for value in _AT_PADDING
         )
-        is_unread = usual is not None and disturbed is not None and usual.allclose(disturbed, equal_nan=True)
+        is_unread = first is not None and second is not None and first.allclose(second, equal_nan=True)
         self.history.note_padding(is_read=not is_unread)
 
     def _footprint(self, recomputed: Sequence[nn.Module], *, is_inside: bool) -> Footprint:

@@ -26,7 +26,7 @@ from wavelet.devices import Device, bytes_of
 from wavelet.devices.available_memory import is_allocation_failure
 from wavelet.engine.runner.inside.assembly import Assembly, Placement, learn_placements
 from wavelet.engine.runner.inside.calls import ModuleCall, ModuleMicrobatch, ModuleResult
-from wavelet.microbatches.independence import NUM_SAMPLES, compare, project_rows, samples_to_check
+from wavelet.microbatches.independence import NUM_SAMPLES, Coupled, compare, project_rows, samples_to_check
 from wavelet.microbatches.merging import joined
 from wavelet.microbatches.microbatch import Microbatch
 from wavelet.microbatches.noise import ConstantNoise
@@ -36,6 +36,7 @@ from wavelet.model.outputs import is_same_output
 from wavelet.tape.mode import inside
 
 TWO_DO_NOT_FIT = "two of its samples do not fit"
+_COUPLED = "its outputs or its gradient depend on the other samples"
 _MIN_ACTIVATION_RATIO = 2
 """The smallest ratio of a module's activations to its outputs at which splitting pays. The outputs stay in memory."""
 _BYTES_PER_SAVED_BYTE = 1.5
@@ -156,18 +157,23 @@ def _compare(whole: ModuleCall, cut: ModuleCall, device: Device, sample: SampleB
     if cut.sides and cut.kept_share(pieces) == 1:
         raise CannotSplit("the checked samples have no padding")
     placements = _placements(whole, cut, pieces, device)
-    comparison = compare(
-        partial(_surrogate_loss, cut, placements),
-        whole.module,
-        device,
-        Microbatch((whole, whole.piece(rows)), rows, {}),
-        [Microbatch((cut, piece), piece.rows, {}) for piece in pieces],
-        list(whole.tensors.values()),
-    )
+    try:
+        comparison = compare(
+            partial(_surrogate_loss, cut, placements),
+            whole.module,
+            device,
+            Microbatch((whole, whole.piece(rows)), rows, {}),
+            [Microbatch((cut, piece), piece.rows, {}) for piece in pieces],
+            list(whole.tensors.values()),
+        )
+    except Coupled:
+        raise CannotSplit(_COUPLED) from None
+    if comparison.changed:  # the loss may read it, and would find only the last microbatch's value
+        raise CannotSplit(f"its forward changes {comparison.changed!r}")
     by_sample = joined([part.outputs["by sample"] for part in comparison.parts], [piece.rows for piece in pieces])
     is_same = is_same_output(by_sample, comparison.whole.outputs["by sample"], comparison.tolerance)
     if SUM not in comparison.weightings or not is_same:
-        raise CannotSplit("its outputs depend on the other samples")
+        raise CannotSplit(_COUPLED)
     width = max(1, sum(side.width(cut.fields) or 0 for side in cut.sides))
     cost = Cost.of(comparison.counts, whole.size * width, is_serial=comparison.is_serial)
     return CallFinding(whole.with_rows, bool(cut.sides), placements, cost, comparison.tolerance, sample)

@@ -80,7 +80,7 @@ class InsideModules:
         may_stop: Whether a failure may raise `PlanAgain`. Otherwise other ranks wait, and the module runs whole.
         stand_in: A callback that runs in place of the microbatches when only the memory outside them is measured. The
             outputs then repeat a few rows. It is None in a real run.
-        disturbs_padding: Whether those placeholders get other values at the padding, to show if the loss reads them.
+        at_padding: A value that those placeholders get at the padding, to show whether the loss reads it, or None.
 
     Attributes:
         ran: The module's name and the schedule of the second pass, for each call that ran as microbatches.
@@ -98,7 +98,7 @@ class InsideModules:
     keeps_caches: bool = False
     may_stop: bool = False
     stand_in: Callable[[], None] | None = None
-    disturbs_padding: bool = False
+    at_padding: int | None = None
 
     def __post_init__(self) -> None:
         self.ran: list[tuple[str, Schedule]] = []
@@ -210,8 +210,8 @@ class InsideModules:
             output, placement = assembly.leaves[index], forwards.finding.placements[index]
             in_turn = torch.arange(call.size, device=output.device) % _IMITATED_ROWS
             torch.index_select(output[shortest.rows], 0, in_turn, out=output)
-            if self.disturbs_padding and placement.axis:
-                output.masked_fill_(placement.padding(call, output), 1)
+            if self.at_padding is not None and placement.axis:
+                output.masked_fill_(placement.padding(call, output), self.at_padding)
         assert self.stand_in is not None
         self.stand_in()
         return _FirstPass(passes, assembly, schedules.serial(1, 1))

@@ -9,9 +9,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-RUN_STEPS = 300
-"""The length of the run over which gradient checks are amortized."""
-
 
 @dataclass(frozen=True)
 class NamedLoop:
@@ -36,8 +33,8 @@ class NamedLoop:
 LOOPS = {
     "written": NamedLoop("loop as written", "written"),
     "tuned": NamedLoop("tuned loop", "tuned"),
-    "one-wave": NamedLoop("Wavelet, one wave", "engine", options={"waves": 1, "microbatches": "auto", "fused": True}),
     "default": NamedLoop("Wavelet", "engine"),
+    "two-waves": NamedLoop("Wavelet, two waves", "engine", options={"microbatches": "auto"}),
     "compiled": NamedLoop("tuned, compiled", "tuned", is_compiled=True),
     "sorted": NamedLoop("tuned, sorted", "tuned", "sorted"),
     "channels-last": NamedLoop("channels-last", "tuned", "channels-last"),

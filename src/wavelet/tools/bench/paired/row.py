@@ -5,7 +5,6 @@ This file also finds the speed limit, from a job's useful FLOPs and the machine'
 
 from __future__ import annotations
 
-import gc
 import itertools
 import time
 from collections.abc import Sequence
@@ -19,7 +18,6 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from wavelet._utils._torch.compiler import num_compiled_graphs
 from wavelet.devices import move, num_samples, tensors_in
 from wavelet.devices.allocator import allocator_in_use, install_from_environment
-from wavelet.engine.synchronous.runtime import SynchronousRuntime
 from wavelet.jobs import Job
 from wavelet.jobs.loops import Loop, WavesLoop
 from wavelet.jobs.position import LoaderPosition
@@ -27,7 +25,7 @@ from wavelet.jobs.pretrained import PretrainedJob
 from wavelet.tools.bench.bf16 import in_bf16, is_in_float32
 from wavelet.tools.bench.launch import pause
 from wavelet.tools.bench.paired.building import NUM_TRIAL_BATCHES, build_loop, choose_num_parts
-from wavelet.tools.bench.paired.named_loops import LOOPS, RUN_STEPS, NamedLoop
+from wavelet.tools.bench.paired.named_loops import LOOPS, NamedLoop
 from wavelet.tools.bench.paired.sorting import can_sort, part_counts
 from wavelet.tools.bench.paired.task import PairedTask, RoundReport, RowTotals
 from wavelet.tools.bench.worker import set_up_process
@@ -60,24 +58,10 @@ def run_row(task: PairedTask) -> dict[str, Any]:
         if named.kind == "tuned" and task.threads is None:
             _choose_threads(loop, min(batches, key=_elements))
         pause("ready", peak_resident_bytes=peak_resident_bytes(), threads=torch.get_num_threads(), suitable=suitable)
-        in_rounds = 0.0
         for start in range(0, len(batches), task.steps):
-            result = _round(named, loop, batches[start : start + task.steps])
-            in_rounds += result["check_seconds"]
-            pause("round", **result)
+            pause("round", **_round(named, loop, batches[start : start + task.steps]))
         schedule = str(loop.engine.schedule) if isinstance(loop, WavesLoop) else None
-        num_checks = runtime.num_checks if (runtime := _runtime(loop)) else 0
         allocator = allocator_in_use()
-        after_failures = in_rounds if _has_failed_batches(loop) else 0.0
-    del loop, runtime
-    gc.collect()
-    scheduled_checks = 0.0
-    if num_checks or task.evaluate:  # rows whose validation losses are compared take the same number of steps
-        # The first check ran before the optimizer had state. A new engine checks again beside that state, as a long
-        # run does, so the peak memory includes it.
-        with build_loop(named if num_checks else LOOPS["written"], job) as again:
-            _timed(again, [sorted(batches, key=_elements)[len(batches) // 2]])
-            scheduled_checks = _checks_of_run(again, job)
     peak = peak_resident_bytes()
     validation = task.validation(job)
     totals = RowTotals(
@@ -85,8 +69,6 @@ def run_row(task: PairedTask) -> dict[str, Any]:
         threads=torch.get_num_threads(),
         schedule=schedule,
         warmup_seconds=warmup_seconds,
-        num_checks=num_checks,
-        check_seconds_per_step=scheduled_checks / RUN_STEPS + after_failures / len(batches),
         peak_resident_bytes=peak,
         validation_loss=validation["validation_loss"],
         validation_accuracy=validation["validation_accuracy"],
@@ -125,13 +107,11 @@ def _suitable_rows(job: Job, batches: Sequence[Any]) -> list[str]:
 
 
 def _round(named: NamedLoop, loop: Loop, batches: Sequence[Any]) -> RoundReport:
-    checks, graphs = _check_seconds(loop), num_compiled_graphs()
+    graphs = num_compiled_graphs()
     seconds, loss = _timed(loop, batches, pipelined="update" in named.options)
     if named.is_compiled and num_compiled_graphs() > graphs:  # compile time is not charged
         seconds, _ = _timed(loop, batches)
-    checks = _check_seconds(loop) - checks
-    samples = sum(map(num_samples, batches))
-    return {"samples": samples, "seconds": seconds - checks, "check_seconds": checks, "training_loss": loss}
+    return {"samples": sum(map(num_samples, batches)), "seconds": seconds, "training_loss": loss}
 
 
 def _timed(loop: Loop, batches: Sequence[Any], *, pipelined: bool = False) -> tuple[float, float]:
@@ -164,28 +144,12 @@ def _choose_threads(loop: Loop, batch: Any) -> None:
     torch.set_num_threads(fastest)
 
 
-def _checks_of_run(loop: Loop, job: Job) -> float:
-    """Make the checks that the rest of a run over the job's data would, without training; return the seconds of all."""
-    if (runtime := _runtime(loop)) is not None:
-        for batch in itertools.islice(LoaderPosition(job.loader), RUN_STEPS - 1):
-            runtime.check_without_training(batch)
-    return _check_seconds(loop)
 
 
-def _has_failed_batches(loop: Loop) -> bool:
-    runtime = _runtime(loop)
-    return runtime is not None and any(verdict.setbacks.num_rechecks for verdict in runtime.chooser.verdicts.values())
 
 
-def _runtime(loop: Loop) -> SynchronousRuntime | None:
-    runtime = loop.engine.runtime if isinstance(loop, WavesLoop) else None
-    return runtime if isinstance(runtime, SynchronousRuntime) else None
 
 
-def _check_seconds(loop: Loop) -> float:
-    """How long the gradient checks have taken so far."""
-    runtime = _runtime(loop)
-    return 0.0 if runtime is None else runtime.check_seconds
 
 
 def _elements(batch: Any) -> int:

@@ -25,10 +25,10 @@ class Gain(NamedTuple):
 
 GAINS = {
     "tuning": Gain("tuned", "written", "Gain from tuning"),
-    "skipping": Gain("one-wave", "tuned", "Gain from skipping and the rest of the fast path"),
-    "trimming": Gain("one-wave", "tuned", None),  # the earlier key of the same figure
-    "second_wave": Gain("default", "one-wave", "Gain from the second wave"),
     "over_tuned": Gain("default", "tuned", "Wavelet over the tuned loop"),
+    "skipping": Gain("default", "tuned", None),  # this and the next are earlier keys of the same figure
+    "trimming": Gain("default", "tuned", None),
+    "second_wave": Gain("two-waves", "default", "Gain from microbatches in two waves"),
     "over_compiled": Gain("default", "compiled", "Wavelet over the compiled loop"),
     "over_sorted": Gain("default", "sorted", "Wavelet over the sorted loop"),
     "over_channels_last": Gain("default", "channels-last", "Wavelet over the loop in channels-last"),
@@ -52,7 +52,6 @@ class RowSummary(SpeedRatio, RowTotals):
     memory_ratio: float
     of_limit: float | None
     """The useful FLOP/s, as a share of those of a large matrix product."""
-    check_share: float
     first_loss: float
     last_loss: float
 
@@ -122,10 +121,10 @@ def _mean(figures: Sequence[float | None]) -> float | None:
 
 def _summarize_row(results: PairedResults, row: str) -> RowSummary:
     own, written = _beside_written(results, row)
-    seconds, num_steps = _seconds(results, own), results.task.rounds * results.task.steps
+    seconds = _seconds(own)
     if LOOPS[row].technique == "grouped":  # its rounds have other batches, so only the totals compare
-        rate = _overall_rate(results, own)
-        speed = SpeedRatio(ratio=rate / _overall_rate(results, written), lowest=None, highest=None)
+        rate = _overall_rate(own)
+        speed = SpeedRatio(ratio=rate / _overall_rate(written), lowest=None, highest=None)
     else:
         rate = median(report["samples"] / took for report, took in zip(own.rounds, seconds, strict=True))
         speed = _median_and_range(_speedups(results, row))
@@ -136,7 +135,6 @@ def _summarize_row(results: PairedResults, row: str) -> RowSummary:
         **speed,
         "memory_ratio": own.totals["peak_resident_bytes"] / written.totals["peak_resident_bytes"],
         "of_limit": sum(flops) / sum(seconds) / max(results.matmul_rates) if flops and has_limit else None,
-        "check_share": own.totals["check_seconds_per_step"] * num_steps / sum(seconds),
         "first_loss": own.rounds[0]["training_loss"],
         "last_loss": own.rounds[-1]["training_loss"],
         **own.totals,
@@ -154,19 +152,17 @@ def _beside_written(results: PairedResults, row: str) -> tuple[RowEvents, RowEve
     return next((group[row], group["written"]) for group in results.groups if row in group)
 
 
-def _seconds(results: PairedResults, events: RowEvents) -> list[float]:
-    """The time of each round, with its share of the gradient checks."""
-    check_seconds = results.task.steps * events.totals["check_seconds_per_step"]
-    return [report["seconds"] + check_seconds for report in events.rounds]
+def _seconds(events: RowEvents) -> list[float]:
+    return [report["seconds"] for report in events.rounds]
 
 
-def _overall_rate(results: PairedResults, events: RowEvents) -> float:
-    return sum(report["samples"] for report in events.rounds) / sum(_seconds(results, events))
+def _overall_rate(events: RowEvents) -> float:
+    return sum(report["samples"] for report in events.rounds) / sum(_seconds(events))
 
 
 def _speedups(results: PairedResults, row: str) -> list[float]:
     own, written = _beside_written(results, row)
-    return speedups(_seconds(results, own), over=_seconds(results, written))
+    return speedups(_seconds(own), over=_seconds(written))
 
 
 def _median_and_range(ratios: Sequence[float]) -> SpeedRatio:

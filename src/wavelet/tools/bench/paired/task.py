@@ -25,11 +25,10 @@ class PairedTask(WorkerTask):
 
 
 class RoundReport(TypedDict):
-    """One round of a row. Its ``seconds`` leave out its ``check_seconds``."""
+    """One round of a row."""
 
     samples: int
     seconds: float
-    check_seconds: float
     training_loss: float
 
 
@@ -40,9 +39,6 @@ class RowTotals(TypedDict):
     threads: int
     schedule: str | None
     warmup_seconds: float
-    num_checks: int
-    check_seconds_per_step: float
-    """The time of the gradient checks in a run of `RUN_STEPS` steps, divided among those steps."""
     peak_resident_bytes: int
     validation_loss: float | None
     validation_accuracy: float | None

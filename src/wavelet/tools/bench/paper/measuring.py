@@ -20,7 +20,7 @@ WITHOUT_SKIPPING_OR_KERNELS: dict[str, Any] = dict.fromkeys(
 )
 """The options that leave an engine nothing but its schedules."""
 _WARMUP_TURNS = 2
-"""The untimed turns, which create the optimizer's state and hold the audits of the first batch and update."""
+"""The untimed turns, which create the optimizer's state and fill the allocator's pool."""
 
 
 class PaperSystem(NamedTuple):

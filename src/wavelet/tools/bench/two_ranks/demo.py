@@ -95,14 +95,12 @@ def compare(
     def measure(name: str, number: int) -> dict[str, Any]:
         send("progress", system=name, round=1 + number)
         batches = training.batches[NUM_WARM_UP + number * (NUM_FILLING + task.steps) :]
-        checks_before = systems[name].num_checks
         with reading_processor_time() as readings:
             turn = systems[name].turn(batches[:NUM_FILLING], batches[NUM_FILLING : NUM_FILLING + task.steps])
         losses = [result() if name == "ddp" else float(result.loss) for result in turn.results]
         return {
             "seconds": turn.seconds,
             "loss": statistics.fmean(gather(statistics.fmean(losses))),
-            "checks": max(gather(systems[name].num_checks - checks_before)),
             "timeline": Timeline.of(turn.times, readings, link_busy)._asdict(),
         }
 

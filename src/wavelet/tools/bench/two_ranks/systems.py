@@ -26,7 +26,7 @@ from wavelet.tools.bench.two_ranks.link import SlowLink, calibrate, slower_rank_
 NUM_WAVES = 2
 """The paper's tick and tock."""
 NUM_WARM_UP = 4
-"""The first checks and audits fall into so many batches."""
+"""The untimed batches, which create the optimizer's state and hold the check of an asynchronous rule."""
 NUM_FILLING = NUM_WAVES + 1
 """The last of these batches is the first that waits for an exchange, as each one of a long run does."""
 BUCKETS_MB = (5.0, 25.0)
@@ -104,10 +104,6 @@ class RankSystem:
             return cls(engine.step, engine, options.get("accumulate", 1))
         return cls(engine.step, engine, NUM_FILLING if "update" in options else 0)
 
-    @property
-    def num_checks(self) -> int:
-        """The number of checks and audits so far."""
-        return self.engine.runtime.rehearsals.num_checks if self.engine else 0
 
     def drain(self) -> None:
         """Finish the exchanges and updates that are in flight."""
