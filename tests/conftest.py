@@ -118,12 +118,11 @@ def _quick_choice(monkeypatch):
 
 @pytest.fixture(autouse=True)
 def no_thread_left():
-    """Every test leaves the process without a wave's thread, unless it says ``abandons_threads``."""
+    """No test leaves a wave's thread behind. One that does fails alone, and not all tests after it."""
+    before = set(threading.enumerate())
     yield
-    left = [thread.name for thread in threading.enumerate() if thread.name.startswith("wavelet ")]
+    left = [thread.name for thread in set(threading.enumerate()) - before if thread.name.startswith("wavelet ")]
     assert not left, f"threads left: {left}"
-
-
 
 
 @pytest.fixture

@@ -5,6 +5,7 @@ from unittest import mock
 import pytest
 import torch
 import transformers
+from wavelet.devices.gpu_rates import possible_rates
 
 import wavelet
 from tests.emulated_cuda.api import PROPERTIES
@@ -12,7 +13,6 @@ from tests.emulated_cuda.worker import on_cuda
 from tests.support.on_gpu import CUDA, batch_of, loss
 from tests.support.texts import assert_plain
 from wavelet.devices import move
-from wavelet.devices.gpu_rates import possible_rates
 
 
 def as_gpu(major, minor, multiprocessors):

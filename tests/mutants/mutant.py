@@ -32,8 +32,6 @@ class Mutant(NamedTuple):
         return source.replace(self.snippet, self.replacement)
 
 
-
-
 def source_of(file):
     """Return the text of a file of the checkout's package."""
     return (ROOT / PACKAGE / file).read_text(encoding="utf-8")

@@ -1,6 +1,5 @@
 """The table of mutants fits the source and the tests, and leaves out no refusal of the default path."""
 
-import ast
 import sys
 from collections import Counter
 
@@ -11,8 +10,6 @@ from tests.support.processes import completed
 from .mutant import ROOT, Mutant, source_of
 from .table import MUTANTS
 from .validity import defect_of
-
-
 
 
 def test_each_mutant_has_its_own_name():
@@ -37,12 +34,6 @@ def test_each_named_test_exists():
     """Only pytest knows the ids of parameters. It fails for any id that it does not find."""
     process = completed(collect, sorted({mutant.test for mutant in MUTANTS}), cwd=ROOT)
     assert process.returncode == 0, process.stderr or process.stdout
-
-
-
-
-
-
 
 
 @pytest.mark.parametrize(

@@ -3,10 +3,10 @@
 import pytest
 import torch
 from torch import nn
-
-from tests.support.networks import WITH_KERNELS
 from wavelet.safety.checks.probe import TOLERANCE
 from wavelet.safety.checks.projection import Comparison
+
+from tests.support.networks import WITH_KERNELS
 
 from .seeds import BODIES, schedules
 

@@ -2,8 +2,9 @@
 
 from pathlib import Path
 
-import wavelet
 from wavelet.model.program import ENGINE_PACKAGES
+
+import wavelet
 
 OTHER_PACKAGES = ("exchange", "checkpoints", "jobs", "planning", "integrations", "tools")
 """Their code runs outside a forward, or counts as the user's, as the built-in models do."""

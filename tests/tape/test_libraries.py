@@ -8,8 +8,8 @@ import torch
 import transformers
 
 import wavelet
-from tests.tape import test_quantized as layers
 from tests.support.processes import started
+from tests.tape import test_quantized as layers
 from wavelet.testing import as_large_model
 
 from .models import (

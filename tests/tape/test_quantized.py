@@ -5,12 +5,12 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
+from wavelet.optimizations.skipping import quantized
+from wavelet.safety.checks.rounding import OtherRounding
 
 import wavelet
 from tests.support.logs import Log
 from tests.support.texts import WORDS, assert_plain, classify, texts
-from wavelet.optimizations.skipping import quantized
-from wavelet.safety.checks.rounding import OtherRounding
 
 WIDTH, RANK = 64, 16
 

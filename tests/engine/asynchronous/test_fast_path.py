@@ -143,8 +143,6 @@ def test_the_first_checks_run_once_for_all_waves():
         assert engine.runtime.num_checks == first > 0
 
 
-
-
 def test_the_fast_path_has_all_threads_and_cores():
     def resources():
         return torch.get_num_threads(), os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity") else None
@@ -215,10 +213,6 @@ def test_a_tensor_attribute_is_refused_only_if_it_carries_state(reads):
             run()
     else:
         assert_skip(run()[1][4:])
-
-
-
-
 
 
 @pytest.mark.parametrize(("options", "is_fused"), [({}, True), ({"fused": False}, None), ({"microbatches": 1}, None)])

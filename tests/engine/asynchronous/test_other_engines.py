@@ -111,10 +111,6 @@ class CountingSGD(torch.optim.SGD):
         super().step()
 
 
-
-
-
-
 def test_an_engine_whose_tensors_the_loss_does_not_use_is_not_drained():
     other = convolutional()
 

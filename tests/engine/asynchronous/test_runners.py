@@ -1,6 +1,5 @@
 """What one wave's runner finds holds for the others, and a batch that fails is judged by a plain run in the runner."""
 
-
 import pytest
 import torch
 from torch import nn
@@ -17,8 +16,6 @@ pytestmark = pytest.mark.usefixtures("large_models")
 NUM_STEPS = 6
 
 
-
-
 class Counter(nn.Module):
     def __init__(self):
         super().__init__()
@@ -26,10 +23,6 @@ class Counter(nn.Module):
 
     def forward(self, increment):
         self.count += increment
-
-
-
-
 
 
 def test_in_the_users_own_loop_the_tensors_of_every_module_are_watched_first():

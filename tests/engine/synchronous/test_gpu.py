@@ -41,10 +41,6 @@ def test_padding_is_skipped_with_two_more_waits_and_no_more_memory(family, preci
                 assert found.operations < 0.85 * wanted.operations, (found.operations, wanted.operations)
 
 
-
-
-
-
 @on_cuda
 def test_a_loss_that_seeds_its_dropout_gets_the_plain_loops_masks():
     def seeded(model, batch):
@@ -154,10 +150,6 @@ def reading_padding(model, batch):
     return F.cross_entropy(tokens[:, 0], batch["labels"]) + tokens[..., 0].square().mean() * (len(tokens) == 15)
 
 
-
-
-
-
 @pytest.mark.parametrize("checkpoints", [False, True])
 @on_cuda
 def test_dropout_acts_on_the_packed_tokens_and_a_recomputation_repeats_it(checkpoints):
@@ -211,12 +203,6 @@ def test_a_16_bit_model_is_checked_once_and_each_microbatch_waits_once():
     assert wanted.peak > found.peak
 
 
-
-
-
-
-
-
 def contrastive(model, batch):
     vectors = model.bert(batch["input_ids"], batch["attention_mask"]).last_hidden_state[:, 0]
     return F.cross_entropy(vectors @ vectors.T / 64, torch.arange(len(vectors), device=vectors.device))
@@ -249,7 +235,3 @@ def test_cuda_may_be_the_default_device():
     assert step.loss == pytest.approx(float(plain_backward(plain, batch)))
     assert_close(gradients(model), gradients(plain))
     assert engine.schedule.computed < 1, engine.schedule
-
-
-
-

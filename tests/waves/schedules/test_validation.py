@@ -7,7 +7,6 @@ from hypothesis import strategies as st
 
 import wavelet
 from tests.support.texts import Text, next_token, texts
-from wavelet.engine.runner.scheduler import Scheduler
 from wavelet.waves import schedules
 from wavelet.waves.schedules import Action, Schedule, validate
 

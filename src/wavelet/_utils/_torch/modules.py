@@ -53,12 +53,6 @@ def _before_call(module: nn.Module, _: Any) -> None:
         notice(module)
 
 
-
-
-
-
-
-
 def any_has_backward_hooks(modules: Iterable[nn.Module]) -> bool:
     """Return whether any module `has_backward_hooks`. Each step asks that, so it makes no Python call for a module."""
     return any(map(any, map(_backward_hook_tables, modules)))

@@ -120,10 +120,6 @@ def dispatch_modes() -> list[TorchDispatchMode]:
     return _get_current_dispatch_mode_stack()
 
 
-
-
-
-
 def is_operator(func: Any) -> bool:
     """Return whether a function is one of ``torch.ops``, with or without the name of an overload."""
     return isinstance(func, (OpOverload, OpOverloadPacket))

@@ -119,7 +119,6 @@ class Model:
         trained = sum(parameter.numel() for parameter in self.parameters if parameter.requires_grad)
         return trained < _MOSTLY_FROZEN * self.size
 
-
     def is_compiled(self) -> bool:
         """Whether any part of the forward is compiled."""
         if self._has_compiled_parts is None:

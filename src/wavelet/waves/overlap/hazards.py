@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -76,12 +77,11 @@ class Hazards(TorchFunctionMode, Bystander):
                 return "the backward reads a tensor whose memory is shared with NumPy"
         return ""
 
-
-
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = with_dropped_arguments(func, kwargs) or {}
         self._before_call()
-        self._has_hook |= func is Tensor.register_hook
+        if func is Tensor.register_hook and not _is_own(*args[1:], **kwargs):
+            self._has_hook = True
         if self._disturbs(func, args, kwargs):
             with without_modes():
                 self._wait()
@@ -104,6 +104,12 @@ class Hazards(TorchFunctionMode, Bystander):
             return any(storage in self._storages for storage in _storages_of(written))
 
 
+def _is_own(hook: Callable[..., Any]) -> bool:
+    """Whether a gradient hook is Wavelet's. Those read nothing that a later forward changes."""
+    function = hook.func if isinstance(hook, partial) else hook
+    return str(getattr(function, "__module__", "")).startswith("wavelet.")
+
+
 def _storages_of(tensors: Iterable[Tensor]) -> set[torch.UntypedStorage]:
     return {tensor.untyped_storage() for tensor in tensors if has_own_storage(tensor)}
 
@@ -115,5 +121,3 @@ def _implicitly_written(func: Any, args: Any, kwargs: dict[str, Any]) -> list[An
     if func is F.instance_norm:
         return [kwargs["running_mean"], kwargs["running_var"]] if kwargs["use_input_stats"] else []
     return mutable_arguments(func, args, kwargs)
-
-

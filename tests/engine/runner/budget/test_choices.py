@@ -219,8 +219,6 @@ def test_if_nothing_fits_the_error_names_a_budget_that_does(whole):
         engine.step(batch)
 
 
-
-
 @pytest.mark.parametrize(("limit", "wanted"), [("max", 8_192_000), ("5000000", 2_500_000)])
 def test_available_memory_respects_an_enclosing_cgroup(monkeypatch, tmp_path, limit, wanted):
     monkeypatch.setattr("psutil.virtual_memory", lambda: SimpleNamespace(available=8_192_000))

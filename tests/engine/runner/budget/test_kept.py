@@ -96,10 +96,6 @@ class Mixup(nn.Module):
         return weight * features + (1 - weight) * features[(torch.arange(len(features)) + 1) % len(features)]
 
 
-
-
-
-
 def test_the_check_keeps_it_although_the_scores_of_long_texts_grow_with_the_square(peak):  # noqa: F811
     model, batch = Text(width=32, dropout=0.1), texts(0, 24, longest=120)  # its attention writes the scores out
     with wavelet.Wavelet(model, None, next_token, budget=3 * MIB) as engine:

@@ -103,8 +103,6 @@ def test_one_time_setup_does_not_keep_the_first_batch_whole():
         assert engine.schedule.name == TICK_TOCK
 
 
-
-
 def test_measurements_find_masks_under_any_name():
     ids, ones = torch.randint(2, 9, (2, 5)), torch.ones(2, 5, dtype=torch.long)
     assert with_padding((ids, ones))[1].sum() == with_padding({"ids": ids, "real": ones.bool()})["real"].sum() == 9

@@ -111,10 +111,6 @@ def keeping_features(encoder, features, inputs):
     return features
 
 
-
-
-
-
 def with_a_rare_write_to_its_inputs(encoder, features, inputs):
     if has_unchecked(inputs):
         inputs.mul_(1)
@@ -162,8 +158,6 @@ def test_a_module_that_changes_its_state_is_refused_before_it_is_measured():
     with replanned():
         run_inside(Encoder(finish))
     assert not any(sizes)
-
-
 
 
 def test_a_module_may_not_use_a_graph_that_is_none_of_its_arguments():
@@ -302,12 +296,6 @@ def test_a_recomputation_has_the_masks_and_attributes_of_its_call():
 def reading_padding(encoder):
     mask = torch.arange(SAMPLES + 3) < torch.arange(3, SAMPLES + 3)[:, None]
     return encoder(torch.ones(*mask.shape, WIDTH) * mask[..., None], mask).square().mean()
-
-
-
-
-
-
 
 
 def test_padding_stays_unless_a_measurement_has_shown_that_the_loss_does_not_read_it():

@@ -209,10 +209,6 @@ def test_a_module_that_couples_samples_leaves_the_microbatches_to_those_inside_i
             assert inside(engine) == ["text"]
 
 
-
-
-
-
 @pytest.mark.ci_cases("options0-<lambda>1", "options1-<lambda>2")
 @pytest.mark.parametrize("reads", [lambda x: x.mean(1), lambda x: x.amax(1), lambda x: x[:, 0] * x.detach().mean(1)])
 @pytest.mark.parametrize("options", [{}, {"skip": False}])
@@ -245,8 +241,6 @@ def test_padding_that_a_loss_may_rely_on_without_a_gradient_stays(returned):
     assert inside(engine) == [""]
 
 
-
-
 def test_a_hook_gets_the_whole_batch():
     model, seen = Text(width=32, depth=6), []
     model.layers[1].register_forward_hook(lambda _module, _inputs, output: seen.append(output))
@@ -257,8 +251,6 @@ def test_a_hook_gets_the_whole_batch():
     with wavelet.Wavelet(model, None, loss, budget=5 * MIB) as engine:
         assert_plain(engine, model, loss, batch_of(), path="inside")
     assert inside(engine) == [f"layers.{at}" for at in range(6)]
-
-
 
 
 @pytest.mark.parametrize("microbatches", [None, 1])

@@ -75,8 +75,6 @@ def writes_to_a_weight_through_numpy():
     return loss
 
 
-
-
 def replaces_a_parameter():
     def loss(model, batch):
         model[3].weight.data = 0.9 * model[3].weight.data
@@ -265,12 +263,6 @@ def test_an_embedding_that_renormalizes_its_weight(late_backwards):
     assert overlaps(schedules) == [[1, 1, 3, 3, 3]]
 
 
-
-
-
-
-
-
 def test_batches_that_bring_a_graph_of_their_own():
     def gradient(backward):
         model, gain = cnn(), torch.ones((), requires_grad=True)
@@ -300,16 +292,6 @@ def _late_backwards(monkeypatch):
 
     monkeypatch.setattr(OverlappedBatches, "run", run_backwards_last)
     monkeypatch.setattr("wavelet.waves.overlap.valley.MARGIN", 10)
-
-
-
-
-
-
-
-
-
-
 
 
 @pytest.mark.parametrize("error", [ValueError, KeyboardInterrupt])

@@ -106,8 +106,6 @@ def test_the_bench_reports_what_each_stream_reserves(machine, monkeypatch):
         assert 1.7 * step_bytes("shared") < step_bytes("separate")
 
 
-
-
 def test_without_the_option_a_gpu_has_one_stream(machine):
     assert "a GPU needs streams='separate'" in train(machine).reason
     assert len(machine.streams) == 1
@@ -128,8 +126,6 @@ def test_two_streams_with_skipping_under_autocast():
         assert engine.schedule.computed < 1
         with pytest.warns(wavelet.ScheduleWarning, match="A single batch uses the current stream"):
             engine.backward(batches[0])
-
-
 
 
 def test_only_the_users_own_needless_record_stream_warns(machine, monkeypatch):

@@ -114,8 +114,6 @@ def schedules_of_two_classes(rank, size):
     return engine.schedule
 
 
-
-
 def reason_for_unsplit_batches_without_padding(rank, size):
     with wavelet.Wavelet(sharded(""), None, lambda model, batch: next_token(model, batch).square()) as engine:
         for step in range(2):  # the second batch tries to gather the weights

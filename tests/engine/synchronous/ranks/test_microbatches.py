@@ -133,8 +133,6 @@ def fail_on_one_rank(rank, size, how):
     return [each.microbatches > 1 for each in schedules], schedules[0].trimmed
 
 
-
-
 def weigh_by_hand(rank, size):
     def loss(model, batch):
         own = (batch["labels"][:, 1:] != -100).sum()

@@ -93,8 +93,7 @@ class WholeBatch:
             return
         imitation = replace(self.make_inside(self.room), stand_in=lambda: None, may_stop=True)
         first, second = (
-            self.meter.imitated_loss(self.rows.batch, replace(imitation, at_padding=value))
-            for value in _AT_PADDING
+            self.meter.imitated_loss(self.rows.batch, replace(imitation, at_padding=value)) for value in _AT_PADDING
         )
         is_unread = first is not None and second is not None and first.allclose(second, equal_nan=True)
         self.history.note_padding(is_read=not is_unread)
