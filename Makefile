@@ -53,7 +53,7 @@ durations: .venv/ready  ## renew the recorded durations of the tests, on two idl
 
 .PHONY: test-quantized
 test-quantized: .venv/quantized  ## skipping in the layers of bitsandbytes and torchao
-	PYTHONPATH=$< HF_HUB_OFFLINE=1 $(BIN)/pytest tests/tape/test_quantized.py tests/tape/test_libraries.py
+	PYTHONPATH=$< HF_HUB_OFFLINE=1 $(BIN)/pytest tests/tape/test_libraries.py
 
 .PHONY: mutants
 mutants: .venv/ready  ## disable each guard of the gradient in turn, and require that its test fails

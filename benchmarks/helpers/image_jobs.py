@@ -170,7 +170,7 @@ SMALL = {
     "four-convolutions": ImageJob(four_convolutions, 64, 32, steps_per_turn=4),
     "resnet18-frozen": ImageJob(frozen_resnet, 8, 96, steps_per_turn=4),
 }
-"""Their batches are too small to split, and their steps so short that a turn needs more of them."""
+"""Their steps are so short that a turn needs more of them."""
 LIGHT = {
     "mobilenet-v3": ImageJob(partial(of_torchvision, "mobilenet_v3_large"), 16, 160),
     "efficientnet": ImageJob(partial(of_torchvision, "efficientnet_b0"), 16, 160),

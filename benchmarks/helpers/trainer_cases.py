@@ -260,18 +260,18 @@ def lightning(side: TrainerSide) -> None:
     )
 
 
-def accelerate(side: TrainerSide, *, splits: bool) -> None:
+def accelerate(side: TrainerSide, *, passes_loss: bool) -> None:
     from accelerate import Accelerator
 
     from wavelet.integrations.accelerate import Waves
 
     accelerator, (model, loader) = Accelerator(cpu=True), classification(side)
     model, optimizer, loader = accelerator.prepare(model, torch.optim.AdamW(model.parameters(), lr=5e-5), loader)
-    function = (lambda model, batch: model(**batch).loss) if splits else None
+    function = (lambda model, batch: model(**batch).loss) if passes_loss else None
     with Waves(accelerator, model, optimizer, loss=function) if side.in_waves else nullcontext() as waves:
         side.wait()
         for batch in loader:
-            if waves and splits:
+            if waves and passes_loss:
                 loss = waves.backward(batch)
             else:
                 accelerator.backward(loss := model(**batch).loss)
@@ -288,8 +288,8 @@ CASES: dict[str, tuple[str, Callable[[TrainerSide], None], int]] = {
     "contrastive": ("sentence-transformers, MiniLM", contrastive, 1),
     "speech": ("Trainer, Wav2Vec2", speech, 1),
     "lightning": ("Lightning, MiniLM", lightning, 3),
-    "accelerate": ("Accelerate, MiniLM", partial(accelerate, splits=False), 2),
-    "accelerate-loss": ("Accelerate with loss=, MiniLM", partial(accelerate, splits=True), 2),
+    "accelerate": ("Accelerate, MiniLM", partial(accelerate, passes_loss=False), 2),
+    "accelerate-loss": ("Accelerate with loss=, MiniLM", partial(accelerate, passes_loss=True), 2),
     "seq2seq": ("Seq2SeqTrainer, T5-small", seq2seq, 1),
     "sft-lora": ("SFTTrainer with LoRA, SmolLM2-135M", partial(sft, packing=False), 1),
     "sft-two-ranks": ("SFTTrainer with LoRA on two ranks", partial(sft, packing=False), 1),

@@ -14,7 +14,6 @@ import wavelet.integrations.launcher.first_call
 import wavelet.integrations.launcher.models  # these register their patches, and the tape's
 from tests.support.logs import Log
 from tests.support.texts import Text, next_token, texts
-from wavelet._utils._torch.collectives import noticing_collectives
 from wavelet._utils._torch.patches import PATCHES
 
 ROOT = Path(__file__).parents[2]
@@ -66,18 +65,6 @@ def test_all_are_used_and_then_restored(large_models):
             train(update, fails=True)
     assert patchable() == before
     assert not any(patch._num_users for patch in PATCHES.values())
-
-
-def test_collectives_are_noticed_only_while_asked_for(group_of_one):
-    before, noticed = patchable(), []
-    with noticing_collectives(lambda: noticed.append(None)):
-        torch.distributed.all_reduce(torch.ones(1))
-        torch.distributed.all_gather([torch.empty(1)], torch.ones(1))
-        torch.distributed.broadcast(torch.ones(1), 0)
-        torch.distributed.barrier()
-    torch.distributed.barrier()
-    assert len(noticed) == 4
-    assert patchable() == before
 
 
 def test_the_design_page_lists_each():

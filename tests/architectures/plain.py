@@ -1,4 +1,4 @@
-"""The two losses, the plain loop's results, and the distance between two results."""
+"""The loss, the plain loop's results, and the distance between two results."""
 
 from __future__ import annotations
 
@@ -26,10 +26,6 @@ def own_loss(model: nn.Module, batch: Batch) -> Tensor:
     return model(**batch).loss
 
 
-def squared_loss(model: nn.Module, batch: Batch) -> Tensor:
-    return model(**batch).loss.square()
-
-
 def take_result(model: nn.Module, loss: Any) -> Result:
     gradients = {name: tensor.grad.to_dense() for name, tensor in model.named_parameters() if tensor.grad is not None}
     model.zero_grad()
@@ -43,12 +39,6 @@ def plain_loop(model: nn.Module, batches: list[Batch], loss: Callable[..., Tenso
         value.backward()
         results.append(take_result(model, value.detach()))
     return results
-
-
-def squared(result: Result) -> Result:
-    """Return what the plain loop gives for the squared loss."""
-    gradients = {name: 2 * result.loss * tensor for name, tensor in result.gradients.items()}
-    return Result(result.loss**2, gradients, result.buffers)
 
 
 def norm(result: Result) -> float:

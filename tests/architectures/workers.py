@@ -40,12 +40,7 @@ class Worker:
         self._process.join()
         self.pipe.close()
         message = f"the process ended with status {self._process.exitcode}" if has_ended else "it ran out of time"
-        if "class" in self.record:
-            for loss in ("squared", "own"):
-                self.record.setdefault(loss, {"outcome": "crash", "message": message})
-        else:
-            self.record.setdefault("failures", {"building": message})
-        return self.record | {"seconds": round(time.monotonic() - self.started, 1)}
+        return {"outcome": "crashes", "detail": message} | self.record
 
 
 def report(name: str, examine: Examine, pipe: Connection) -> None:

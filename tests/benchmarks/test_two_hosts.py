@@ -46,8 +46,6 @@ def test_a_failed_model_does_not_end_the_run(tmp_path, monkeypatch):
         run.main([str(tmp_path), "--models", "bert", "tiny", "--json", str(tmp_path / "results.json")])
 
 
-
-
 def test_the_largest_model_has_one_asynchronous_engine_at_a_time():
     wanted = [["neighbour", "computing"], ["default", "exact", "default-2"], ["exact-2", "ddp-bf16"]]
     wanted += [["predicted"], ["no-kernels"]]

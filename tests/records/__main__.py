@@ -15,7 +15,6 @@ from pathlib import Path
 import torch
 
 import wavelet
-from tests.compat.decisions import as_recorded
 from wavelet.jobs import FineTuning, load, suite
 from wavelet.testing import as_large_model
 from wavelet.tools.report.machine import machine
@@ -26,10 +25,8 @@ from helpers.families import NUM_SAMPLES, families
 from speed.models.run import made
 
 RECORD = Path(__file__).with_name("record.json")
-FAMILY_STEPS = 10
-"""Enough for the second check, which is due at the ninth batch."""
+FAMILY_STEPS = 4
 JOB_STEPS = 2
-"""One step with the first checks, and one without."""
 
 
 def steps_of(model, optimizers, loss, batches, **options):
@@ -42,9 +39,8 @@ def steps_of(model, optimizers, loss, batches, **options):
             for parameter in model.parameters():
                 if parameter.grad is not None:
                     bits.update(parameter.grad.to_dense().flatten().view(torch.uint8).numpy())
-            schedule = engine.schedule
-            line = as_recorded(schedule) + (f"; {schedule.audit}" if schedule.audit else "")
-            lines.append(f"{bits.hexdigest()[:12]}, {engine.runtime.num_checks} checks, {schedule.rewritten}, {line}")
+            schedule, num_checks = engine.schedule, engine.runtime.rehearsals.num_checks
+            lines.append(f"{bits.hexdigest()[:12]}, {num_checks} checks, {schedule.rewritten}, {schedule}")
             for optimizer in optimizers:
                 optimizer.step()
                 optimizer.zero_grad()
@@ -52,8 +48,13 @@ def steps_of(model, optimizers, loss, batches, **options):
 
 
 def family_runs():
-    """Yield the name and the steps of each model family: at its own size, as a large model, and under a budget."""
-    variants = [("", nullcontext, {}), (", as large", as_large_model, {}), (", 1x", as_large_model, {"budget": "1x"})]
+    """Yield the name and the steps of each model family: at its own size, as a large model, and with each request."""
+    variants = [
+        ("", nullcontext, {}),
+        (", as large", as_large_model, {}),
+        (", microbatches", as_large_model, {"microbatches": "auto"}),
+        (", 1x", as_large_model, {"budget": "1x"}),
+    ]
     for family in families():
         if family.options.get("compile"):  # compiling takes longer than all other families together
             continue
@@ -62,7 +63,7 @@ def family_runs():
         for suffix, scale, options in variants:
             model, loss, optimizers = made(family)
             with scale():
-                yield family.name + suffix, steps_of(model, optimizers, loss, batches, **family.options, **options)
+                yield family.name + suffix, steps_of(model, optimizers, loss, batches, **family.options | options)
 
 
 def job_runs(data):

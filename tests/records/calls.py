@@ -17,19 +17,17 @@ from wavelet.testing import as_large_model
 from wavelet.tools.bench import host_time
 
 OWN_CODE = str(Path(wavelet.__file__).parent)
-WHOLE_BATCHES = {"microbatches": 1, "skip": True}
 CASES = {
-    "BERT, as in the plain loop": (host_time.ENCODER, {"microbatches": 1, "waves": 1}),
-    "BERT, skipping": (host_time.ENCODER, WHOLE_BATCHES),
+    "BERT, as in the plain loop": (host_time.ENCODER, {"waves": 1}),
+    "BERT, skipping": (host_time.ENCODER, {}),
     "BERT, two microbatches in tick-tock": (host_time.ENCODER, {"microbatches": 2}),
-    "Llama with LoRA, skipping": (host_time.DECODER, WHOLE_BATCHES),
-    "T5, skipping": (host_time.T5, WHOLE_BATCHES),
+    "Llama with LoRA, skipping": (host_time.DECODER, {}),
+    "T5, skipping": (host_time.T5, {}),
     "ResNet, image kernels": (host_time.RESNET, {}),
 }
 NUM_FIRST_STEPS = 3
-"""These have the first checks and audits."""
+"""These have the check of microbatches, and the tape's first decisions."""
 NUM_COUNTED_STEPS = 5
-"""They end before the ninth batch, at which the next check is due."""
 
 
 @contextmanager

@@ -9,7 +9,7 @@ import transformers
 
 import wavelet
 from tests.support.processes import started
-from tests.tape import test_quantized as layers
+from tests.tape import quantized_layers as layers
 from wavelet.testing import as_large_model
 
 from .models import (
@@ -155,18 +155,10 @@ def test_the_written_out_gelu_is_fused_unless_it_has_a_hook():
     assert assert_same(program, lambda: transformers.GPT2LMHeadModel(config), replays=False).kernels["fused GELU"] == 1
 
 
-def bitsandbytes_8_bits(threshold):
-    return (
-        pytest.importorskip("bitsandbytes.nn")
-        .Linear8bitLt(64, 64, has_fp16_weights=False, threshold=threshold)
-        .to("cpu")
-    )
-
-
 QUANTIZED = {
     "4 bits": layers.bitsandbytes_4_bits,
-    "8 bits": lambda: bitsandbytes_8_bits(0.0),
-    "8 bits with outliers": lambda: bitsandbytes_8_bits(6.0),
+    "8 bits": lambda: layers.bitsandbytes_8_bits(0.0),
+    "8 bits with outliers": lambda: layers.bitsandbytes_8_bits(6.0),
     "torchao int8": layers.torchao_int8,
     "torchao nf4": layers.torchao_nf4,
 }

@@ -4,8 +4,8 @@
     python benchmarks/multi_rank/slow_networks/run.py FOLDER --cases ddp dream-ddp 'LocalSGD(period=4)' --json try.json
 
 Pretrained MiniLM learns Banking77 on two hosts. Each case is one uninterrupted run from the same weights on the same
-batches, because a pause would let messages travel while the clock stands still. Time and bytes include Wavelet's checks
-and the final flush, but not the first broadcast of the weights. DDP is warmed up, and gets its fastest bucket size.
+batches, because a pause would let messages travel while the clock stands still. Time and bytes include the final
+flush, but not the first broadcast of the weights. DDP is warmed up, and gets its fastest bucket size.
 
 The strategies also skip padding, so the case all-reduce shows how much of their gain the default engine has already.
 CELGC and SSDSGD need plain SGD, so compare their loss with that of ddp-sgd. All other cases use fused AdamW.

@@ -44,7 +44,6 @@ WARM_UP = 4
 DECODERS = "distilgpt2", "completion", "lora", "preference"
 ENCODERS = "minilm", "distilbert", "distilbert-unpadded", "masked", "contrastive"
 NARROW = "minilm", "contrastive", "lora"
-WHOLE_BATCHES = {"microbatches": 1, "skip": True}
 WIDTHS = "hidden_size", "intermediate_size", "num_attention_heads", "num_key_value_heads"
 
 
@@ -78,7 +77,7 @@ def measure_job(name: str, data: str, rounds: int, *, is_narrow: bool) -> dict[s
     batches = list(itertools.islice(tuned.loader, WARM_UP + rounds * per_round))
     operators = host_time.count_operators(lambda: tuned.loss(tuned.model, batches[0]))
 
-    with WavesLoop(ours, **({} if is_narrow else WHOLE_BATCHES)) as waves:
+    with WavesLoop(ours) as waves:
         loops = {"tuned": PlainLoop(tuned), "ours": waves}
         for batch in batches[:WARM_UP]:
             waves.step(batch)()

@@ -46,8 +46,6 @@ def groups_for(model_bytes: int, names: Sequence[str] = USUAL) -> list[list[str]
     return groups
 
 
-
-
 def measure_turn(system: RankSystem, batches: Sequence[Any]) -> dict[str, Any]:
     """Return the slower rank's seconds for a batch, each rank's steps, and the bytes sent for a batch."""
     # The same batches are in flight when the clock starts and when it stops.

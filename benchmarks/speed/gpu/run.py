@@ -86,7 +86,7 @@ def counted(model: nn.Module, backward: Callable[[], object]) -> dict[str, int]:
 
 
 def study(job: GpuJob) -> dict[str, Any]:
-    """Return the counts of the plain loop, and of the engine with ``skip=True`` in its first batch and in its second."""
+    """Return the counts of the plain loop, and of the first two batches of an engine with ``skip=True``."""
     with torch.device("meta"):
         model = job.make()
     model, batch = model.to_empty(device="cuda").train(), batch_of(job)

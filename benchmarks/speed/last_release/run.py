@@ -63,8 +63,6 @@ def on_images(job: image_jobs.ImageJob, side: TrainerSide) -> None:
             side.stepped(engine.step(batch).loss, engine)
 
 
-
-
 def train(side: dict[str, Any], case: str, bf16: bool = False) -> None:
     """The worker of one system."""
     if case in suite.JOBS:
@@ -75,8 +73,6 @@ def train(side: dict[str, Any], case: str, bf16: bool = False) -> None:
         own_loop("distilbert", TrainerSide.begin(side), batch_size=320, budget="1.3GiB")
     else:
         CASES[case][1](TrainerSide.begin(side))
-
-
 
 
 def steps_per_round(case: str) -> int:
@@ -116,12 +112,6 @@ def report_start(stored: dict[str, Any], commit: str) -> None:
             rows.append([f"`{name}`", spread(before), spread(now), spread(ratios[-1])])
     rows.append(["Geometric mean", "", "", f"{statistics.geometric_mean(map(statistics.median, ratios)):.2f}"])
     print_markdown("Seconds of the first two steps", ["Case", "Before", "Now", "Now over before"], rows)
-
-
-
-
-
-
 
 
 def search_path_with(folder: str) -> str:

@@ -83,8 +83,6 @@ def is_alternative(options: dict[str, Any], default: Any, batch: Any, *, may_spl
     return may_split and (options["microbatches"] == "auto" or options["microbatches"] <= num_samples(batch))
 
 
-
-
 def measure(name: str, data: str, rounds: int) -> dict[str, list[Any]]:
     model, loss, (first, *batches) = model_loss_and_batches(name, data, 1 + rounds)
 

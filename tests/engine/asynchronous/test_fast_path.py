@@ -57,7 +57,7 @@ def marked_texts(seed, *, is_odd=False):
 
 
 def leaking(model, batch):
-    """The same lines run for all batches, so only the verification after a backward shows that one reads padding."""
+    """The same lines run for all batches, and only the values of ``leak`` decide whether one reads its padding."""
     weights = (batch["attention_mask"] + batch["leak"][:, None])[..., None]
     return F.cross_entropy((logits(model, batch) * weights).sum(1) / 10, batch["classes"])
 
@@ -136,11 +136,11 @@ def test_the_parts_of_a_batch_count_by_their_targets_under_either_schedule(optio
 def test_the_first_checks_run_once_for_all_waves():
     with make(Text(depth=1), classify, update="neighbour", waves=3) as engine:
         engine.step(texts())
-        first = engine.runtime.num_checks
+        first = engine.runtime.rehearsals.num_checks
         for _ in range(2):
             engine.step(texts())
             assert_skip([engine.schedule])
-        assert engine.runtime.num_checks == first > 0
+        assert engine.runtime.rehearsals.num_checks == first > 0
 
 
 def test_the_fast_path_has_all_threads_and_cores():
@@ -238,7 +238,7 @@ def send_predictions_exactly():
 
 
 def batches_of(rank):
-    """Rank 1 has a batch that fails its verification, and one batch fewer."""
+    """Rank 1 has a batch that reads its padding, and one batch fewer."""
     return [marked_texts(10 * step + rank, is_odd=(rank, step) == (1, ODD_STEP)) for step in range(NUM_STEPS - rank)]
 
 
@@ -253,23 +253,11 @@ def train_on_rank(rank, size, update, plain_rank, only_table):
     send_predictions_exactly()
     if rank == plain_rank:
         cost.MIN_WORK = 1e12
-    verify, failures = Attempt.verify, []
-
-    def noting(attempt):
-        try:
-            verify(attempt)
-        except Refused:
-            failures.append(attempt.request.scales_own)
-            raise
-
-    with (
-        mock.patch.object(Attempt, "verify", noting),
-        mock.patch.object(dist, "all_reduce", wraps=dist.all_reduce) as sent,
-    ):
+    with mock.patch.object(dist, "all_reduce", wraps=dist.all_reduce) as sent:
         weights, schedules, _ = train(
             table_model(only_table=only_table), leaking, batches_of(rank), update=update, microbatches=1, skip=True
         )
-    return weights, schedules, any(failures), max(call.args[0].numel() for call in sent.call_args_list)
+    return weights, schedules, max(call.args[0].numel() for call in sent.call_args_list)
 
 
 @pytest.mark.distributed
@@ -280,8 +268,7 @@ def test_two_ranks_agree_with_the_oracle_whatever_schedule_each_has(update):
         model = table_model(only_table=only_table)
         models.assert_same(results[0][0], results[1][0])
         assert_same_updates(model, results[0][0], serial(model, leaking, [batches_of(0), batches_of(1)], update))
-        for rank, (_, schedules, has_failed, most_sent) in enumerate(results):
-            assert has_failed == (rank == 1)
+        for rank, (_, schedules, most_sent) in enumerate(results):
             assert most_sent < 2 * NUM_ROWS, "the table has 16 columns"
             if rank == plain_rank:
                 assert {schedule.overlap for schedule in schedules} == {"backward"}

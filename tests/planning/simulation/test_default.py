@@ -89,7 +89,8 @@ def test_many_ranks_wait_for_the_longest_batch():
 def test_a_recorded_workload(monkeypatch, tied, microbatches, name):
     monkeypatch.setattr("wavelet.batch.cost.MIN_WORK", 0)
     monkeypatch.setattr("wavelet.exchange.sync.rows.MIN_BYTES", 0)
-    model = nn.Sequential(nn.Embedding(100, 8), nn.Linear(8, 8).requires_grad_(False), nn.Linear(8, 100, bias=False))
+    embedding = nn.Embedding(100, 8, padding_idx=0)
+    model = nn.Sequential(embedding, nn.Linear(8, 8).requires_grad_(False), nn.Linear(8, 100, bias=False))
     if tied:
         model[2].weight = model[0].weight
     before = model[0].weight.clone()

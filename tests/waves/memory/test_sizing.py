@@ -1,10 +1,8 @@
 """The search for a size that fits, on memory that is given by a formula."""
 
-import math
-
 import pytest
 
-from wavelet.waves.memory.sizing import Search, cut_evenly, most_samples
+from wavelet.waves.memory.sizing import Search, cut_evenly
 
 
 def test_sizes_grow_by_four_up_to_all_samples():
@@ -28,25 +26,6 @@ def test_the_line_goes_through_the_last_two_measurements_and_never_falls():
     assert estimates == [30, 220, 50]
 
 
-@pytest.mark.parametrize("room", [130, 400, 3000, 9000])
-def test_most_samples_measures_only_what_fits_and_returns_a_size_that_does(room):
-    peaks = []
-
-    def peak_of(size):
-        peaks.append(100 + 10 * size)
-        return peaks[-1]
-
-    size = most_samples(1000, 2, room, peak_of)
-    assert max(peaks) <= room
-    assert size >= 2
-    assert peak_of(size) <= room
-
-
-@pytest.mark.parametrize(("peaks", "wanted"), [({2: 101}, 0), ({2: 5, 4: math.inf}, 2), ({2: 0.1}, 64)])
-def test_most_samples_stops_at_a_size_that_does_not_fit_and_when_all_clearly_do(peaks, wanted):
-    assert most_samples(64, 2, 100, peaks.__getitem__) == wanted
-
-
 @pytest.mark.parametrize(
     ("total", "min_rows", "limit", "wanted"),
     [(10, 1, 10, [10]), (10, 1, 9, [5, 5]), (10, 1, 4, [3, 3, 4]), (3, 1, 0, [1, 1, 1]), (7, 2, 1, [2, 2, 3])],
@@ -56,9 +35,3 @@ def test_groups_are_about_equal_and_never_below_the_fewest_rows(total, min_rows,
     groups = cut_evenly(samples, min_rows, limit, bound=len, tightened=len)
     assert list(map(len, groups)) == wanted
     assert [sample for group in groups for sample in group] == samples
-
-
-def test_the_last_measurement_has_a_quarter_of_the_samples():
-    sizes = []
-    assert most_samples(80, 1, 1200, lambda size: sizes.append(size) or 100 + 10 * size) == 80
-    assert sizes == [1, 2, 5, 20]

@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 
 import wavelet
 from tests.support.texts import Text, next_token, texts
+from wavelet.engine.runner.scheduler import Scheduler
 from wavelet.waves import schedules
 from wavelet.waves.schedules import Action, Schedule, validate
 
@@ -68,7 +69,7 @@ def test_a_budget_allows_one_microbatch_for_each_wave():
 
 @pytest.mark.parametrize("options", [{}, {"budget": "1GiB"}])
 def test_the_engine_refuses_a_schedule_that_would_lose_a_microbatch(options, large_models, monkeypatch):
-    monkeypatch.setattr(Chooser, "schedule", lambda *_, **__: schedules.serial(3, torch.get_num_threads()))
+    monkeypatch.setattr(Scheduler, "schedule", lambda *_, **__: schedules.serial(3, torch.get_num_threads()))
     model = Text()
     with wavelet.Wavelet(model, None, next_token, microbatches=4, **options) as engine:
         with pytest.raises(ValueError, match="is for 3 microbatches, not 4"):

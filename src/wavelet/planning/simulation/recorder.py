@@ -32,6 +32,7 @@ from wavelet.model.graph import Graph
 from wavelet.model.loss import split_result
 from wavelet.planning.simulation.layers import Layers
 from wavelet.planning.simulation.workload import UsedRows, Workload
+from wavelet.tape.scopes import leave_alone, on_this_thread
 from wavelet.waves.schedules import Schedule
 from wavelet.waves.weight_gradients import WeightGradient, find_weight_gradients
 
@@ -94,13 +95,14 @@ class Recorder:
         steps, options = self._steps[1:], self.engine.runtime.options
         _, schedule, microbatches, samples = sorted(steps, key=lambda step: step.seconds)[(len(steps) - 1) // 2]
         replay, forward, totals = _Replay(self._device), 0.0, []
-        for microbatch in microbatches:
-            start = _now(self._device)
-            with autocasting(self._device, options.autocast):
-                loss = split_result(self._loss(self._model, move(microbatch, self._device, copy=True)))[0]
-            forward += _now(self._device) - start
-            replay.backward(loss)
-            totals.append(_now(self._device) - start)
+        with on_this_thread(leave_alone):  # the replay needs torch's own graph
+            for microbatch in microbatches:
+                start = _now(self._device)
+                with autocasting(self._device, options.autocast):
+                    loss = split_result(self._loss(self._model, move(microbatch, self._device, copy=True)))[0]
+                forward += _now(self._device) - start
+                replay.backward(loss)
+                totals.append(_now(self._device) - start)
         start = _now(self._device)
         optimizer_step.clip(self._optimizer, options.settings.clip_grad_norm)
         optimizer_step.step(self._optimizer, fused=options.tuning.fused)

@@ -32,7 +32,7 @@ class Workload:
     """A typical batch of one rank, without communication.
 
     Args:
-        layers: The layer costs, summed over the trimmed microbatches. Frozen weights count as zero bytes.
+        layers: The layer costs, summed over the microbatches. Frozen weights count as zero bytes.
         schedule: The schedule that the engine runs on each rank of a distributed job.
         shares: Each microbatch's fraction of the compute time.
         embeddings: The embeddings of which only the used rows are sent.

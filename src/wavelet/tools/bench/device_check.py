@@ -8,7 +8,7 @@ copy of the model and SGD with a learning rate of zero.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from itertools import cycle, islice
@@ -25,6 +25,7 @@ from wavelet.engine.autotune import copies
 from wavelet.jobs import Job
 from wavelet.microbatches.independence import TOLERANCE_IN_16_BITS, TOLERANCE_ON_GPU
 from wavelet.model.loss import split_result
+from wavelet.tape.scopes import ModelScope, leave_alone
 from wavelet.testing import as_large_model
 from wavelet.tools.bench.turns import Spread, speedups, take_turns
 from wavelet.tools.report.meters import added_bytes, most_reserved, seconds_of
@@ -200,6 +201,8 @@ def _ways(
     job: Job, batches: Sequence[Any], dtype: torch.dtype | None, tell: Callable[[str], object]
 ) -> Iterator[dict[str, _Way]]:
     with ExitStack() as stack:
+        # Otherwise the open engines would optimize the plain loop's calls too. Their own steps are not affected.
+        stack.enter_context(closing(ModelScope(job.model, leave_alone)))
 
         def engine(**options: Any) -> Wavelet:
             return stack.enter_context(Wavelet(job.model, None, job.loss, autocast=dtype, **options))

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from wavelet._utils._torch.tensors import EagerDispatchMode
 from wavelet.engine import Wavelet
+from wavelet.tape.mode import inside
 from wavelet.testing import as_large_model
 from wavelet.tools.bench.turns import Spread, speedups, take_turns
 from wavelet.tools.report.meters import seconds_of
@@ -54,7 +55,7 @@ def measure_host_time(name: str, rounds: int) -> HostTime:
         stack.enter_context(as_large_model())
         engine = stack.enter_context(Wavelet(model, None, loss_of, skip=True))
         steps: dict[str, Callable[[], Any]] = {
-            "plain": lambda: loss_of(model, batch).backward(),
+            "plain": lambda: _step_plainly(model, batch),
             "skipping": lambda: engine.backward(batch),
         }
         times = take_turns(steps, _WARM_UP + rounds, lambda way, _: 1000 * seconds_of(steps[way]))
@@ -107,6 +108,12 @@ def narrow_model(name: str) -> tuple[nn.Module, dict[str, Tensor]]:
 def loss_of(model: nn.Module, batch: dict[str, Tensor]) -> Any:
     """Return the loss that the model computes itself."""
     return model(**batch).loss
+
+
+def _step_plainly(model: nn.Module, batch: dict[str, Tensor]) -> None:
+    """Keep the open engine from optimizing this forward, and from spending time on each of its modules."""
+    with inside(None, is_idle=True):
+        loss_of(model, batch).backward()
 
 
 class _Counting(EagerDispatchMode):

@@ -68,7 +68,7 @@ def speedups(seconds: Iterable[float], *, over: Iterable[float]) -> list[float]:
 
 
 def speedup_of_medians(seconds: Iterable[float], *, over: Iterable[float]) -> float:
-    """Return the ratio of two systems' median times. Checks that slow different rounds of each system drop out."""
+    """Return the ratio of two systems' median times. What slows a single round of either system drops out."""
     return statistics.median(over) / statistics.median(seconds)
 
 

@@ -1,4 +1,4 @@
-"""`wavelet advise`: times a job with the plain loop, one wave and the default, and recommends one of them."""
+"""`wavelet advise`: times a job with the plain loop, the default and two waves, and recommends one of them."""
 
 from __future__ import annotations
 
@@ -231,8 +231,6 @@ def judge(rates: dict[Any, float], schedules: dict[Any, Schedule]) -> tuple[Any,
     if one < WORTH_IT:
         return "plain", 1.0, f"The default does not pay here: {ran}; keep the plain loop."
     return 1, one, f"Use the default: {ran}."
-
-
 
 
 def _measure(

@@ -94,10 +94,12 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
     accumulate: Accumulate = 1,
     microbatches: Annotated[
         str | None,
-        typer.Option(help="Microbatches per batch: auto, or a number.", show_default="whole batches", rich_help_panel=_ENGINE),
+        typer.Option(
+            help="Microbatches per batch: auto, or a number.", show_default="whole batches", rich_help_panel=_ENGINE
+        ),
     ] = None,
     no_trim: Annotated[
-        bool, typer.Option("--no-trim", help="Keep the padding of each microbatch.", rich_help_panel=_ENGINE)
+        bool, typer.Option("--no-trim", help="Neither trim nor skip the padding.", rich_help_panel=_ENGINE)
     ] = False,
     no_skip: Annotated[
         bool, typer.Option("--no-skip", help="Skip no tokens inside the model.", rich_help_panel=_ENGINE)
@@ -105,7 +107,7 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
     streams: Annotated[
         StreamsOption,
         typer.Option(
-            help="On a GPU, separate gives each wave a CUDA stream; the default rule then needs --accumulate.",
+            help="On a GPU, separate gives each wave of an asynchronous --update a CUDA stream.",
             rich_help_panel=_ENGINE,
         ),
     ] = StreamsOption.auto,

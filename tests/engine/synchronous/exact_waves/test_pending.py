@@ -24,7 +24,6 @@ from tests.support.texts import classify, logits
 from tests.support.torch_versions import fully_shard
 from wavelet._utils._torch.patches import PATCHES
 from wavelet.devices import allocator
-from wavelet.devices.products import native
 from wavelet.engine.synchronous.exact_waves.partial_step import PartialStep, partial_steps
 from wavelet.exchange import AllReduce
 from wavelet.exchange.sync.halves import AllReduceInHalves, ArrivingGradients, ScatteredSum
@@ -65,19 +64,6 @@ def watch_the_first_layer(rank, size, name):
 def test_the_first_layer_runs_before_the_last_is_updated():
     names = "Skipping", "WithoutOptimizations", "Accumulating", "Microbatches", "Images", "UsedRows"
     ranks.run_all(watch_the_first_layer, 2, [(name,) for name in names])
-
-
-def ask_for_fast_products(rank, size):
-    scenario = Usual(rank)
-    products.MIN_FEATURES, native.is_faster_than_torch = 16, lambda: True
-    with scenario.engine(fast_products=False) as engine:
-        train(scenario, engine, range(2))
-        assert products.FastProducts.suits(list(scenario.model.modules()))
-        assert is_withheld(scenario.weights[4])
-
-
-def test_a_kernel_suits_weights_whose_update_is_pending():
-    ranks.run(ask_for_fast_products, 2)
 
 
 def measure_peaks(rank, size, sends_early):

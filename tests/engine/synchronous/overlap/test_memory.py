@@ -4,16 +4,12 @@ import threading
 
 import pytest
 import torch
-from torch import nn
 
 import wavelet
 from tests.support.texts import assert_close, gradients
 from wavelet.devices.allocator import MemoryReuse, pool_stats, reset_peak
-from wavelet.model.graph import Graph
-from wavelet.waves.backward import Accumulation, Backward
+from wavelet.waves.backward import Backward
 from wavelet.waves.overlap.valley import Gates
-from wavelet.waves.turns import Turns
-from wavelet.waves.weight_gradients import continues_product
 
 from .cases import classify, cnn, images
 
@@ -102,19 +98,3 @@ def test_a_forward_helps_outside_of_its_own_modes(late_backwards, monkeypatch):
         assert engine.schedule.batches == 2
     assert len(modes) > 2
     assert set(modes) == {(False, False)}
-
-
-def test_no_helper_gets_a_chunk_of_a_weight_with_several(monkeypatch):
-    """Two threads would add to the same gradient at once."""
-    body, head = nn.Linear(4, 4), nn.Linear(4, 3)
-    chunks = [head(rows) for rows in body(torch.ones(6, 4)).chunk(3)]
-    for chunk in chunks[1:]:
-        continues_product(chunk)
-    loss = torch.cat(chunks).sum()
-    backward = Backward(loss, Graph(loss), Accumulation(Turns(60)), ordered=True, direct=True)
-    assert len(backward.weights) == 4
-    backward._max_queued = 8  # as if a helper were about to look
-    monkeypatch.setattr(backward, "_work_off", lambda: None)
-    backward.run()
-    assert body.weight.grad is None, "it was left to the helper"
-    torch.testing.assert_close(head.bias.grad, torch.full((3,), 6.0))

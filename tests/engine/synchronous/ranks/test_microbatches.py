@@ -112,27 +112,6 @@ def test_ranks_train_as_one_process(size, cases):
             assert_same(each, first)
 
 
-def fail_on_one_rank(rank, size, how):
-    """Returns the gradients of the engine and of the plain loop, averaged over the ranks, and the schedules."""
-    schedule_as_large()
-    model, plain, start = Text(), Text(), Text().requires_grad_(False)
-    loss = distance_over_padding(start) if "padding" in how else needs_labels
-    wrapped = nn.parallel.DistributedDataParallel(model, find_unused_parameters=True) if "DDP" in how else model
-    schedules = []
-    with wavelet.Wavelet(wrapped, None, loss) as engine:
-        for step in range(5):
-            batch = partly_labelled(1) if (rank, step, loss) == (1, 1, needs_labels) else texts(step + rank, longest=40)
-            start.layers[0].out.bias.add_(0.1 * (step == 3))
-            engine.backward(batch)
-            (loss(plain, batch) / size).backward()
-            schedules.append(engine.schedule)
-    wanted = gradients(plain)
-    for each in (each for each in wanted if each is not None):
-        dist.all_reduce(each)
-    assert_close(gradients(model), wanted)
-    return [each.microbatches > 1 for each in schedules], schedules[0].trimmed
-
-
 def weigh_by_hand(rank, size):
     def loss(model, batch):
         own = (batch["labels"][:, 1:] != -100).sum()

@@ -130,5 +130,5 @@ def _measure_group(
             with recording_failure(failures, row, baseline="written"):
                 (result,) = worker.turn()
                 runs[row] = RowEvents(rounds[row], result["totals"], result["flops"])
-                worker.close()  # its exit must not disturb the check that the next row times
+                worker.close()  # its exit must not disturb the next row
     return runs

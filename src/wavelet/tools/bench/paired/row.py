@@ -144,14 +144,6 @@ def _choose_threads(loop: Loop, batch: Any) -> None:
     torch.set_num_threads(fastest)
 
 
-
-
-
-
-
-
-
-
 def _elements(batch: Any) -> int:
     return sum(tensor.numel() for tensor in tensors_in(batch))
 

@@ -104,7 +104,6 @@ class RankSystem:
             return cls(engine.step, engine, options.get("accumulate", 1))
         return cls(engine.step, engine, NUM_FILLING if "update" in options else 0)
 
-
     def drain(self) -> None:
         """Finish the exchanges and updates that are in flight."""
         if self.engine:
