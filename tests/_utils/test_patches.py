@@ -10,6 +10,7 @@ from torch import nn
 from torch.utils import checkpoint
 
 import wavelet
+import wavelet.engine.runner.inside.modules
 import wavelet.integrations.launcher.first_call
 import wavelet.integrations.launcher.models  # these register their patches, and the tape's
 from tests.support.logs import Log
@@ -57,7 +58,7 @@ def test_all_are_used_and_then_restored(large_models):
     before = patchable()
     used = train("synchronous", fails=False) | train("predicted", fails=False)
     for_ranks = {"collectives", "lookups", "ddp calls"}
-    for_others = {*for_ranks, "activations", "fabric", "scripts", "draws", "tape", "first call", "fused adam"}
+    for_others = {*for_ranks, "fabric", "draws", "random state", "first call", "fused adam"}
     assert used - {"fabric", "draws"} == PATCHES.keys() - for_others
     assert patchable() == before
     for update in ("synchronous", "predicted"):

@@ -111,7 +111,7 @@ def test_the_check_leaves_the_modules_as_they_were():
 
 def test_the_check_leaves_earlier_gradients_and_the_random_state():
     def loss(model, batch):
-        return F.cross_entropy(pooled(model, batch) + torch.randn(WORDS), batch["classes"])
+        return F.cross_entropy(pooled(model, batch) + torch.randn(WORDS), batch["classes"]).sqrt()  # it stays whole
 
     model, plain = Text(depth=1), Text(depth=1)
     for trained in (model, plain):

@@ -85,12 +85,15 @@ def test_the_output_of_a_language_model_is_split_without_its_cache():
     torch.testing.assert_close(step.outputs["logits"], plain.logits)
 
 
-def test_an_output_that_was_zero_at_the_check_is_not_guessed_to_be_a_sum_or_a_mean():
+@pytest.mark.parametrize("options", [{}, {"skip": False}, {"microbatches": 12}], ids=["skipping", "trimmed", "single"])
+@pytest.mark.parametrize("reduce", [torch.sum, torch.mean], ids=["sum", "mean"])
+def test_an_output_that_was_zero_at_the_check_is_not_guessed_to_be_a_sum_or_a_mean(reduce, options):
     def loss(model, batch):
-        return {"loss": classify(model, batch), "hits": (batch["classes"] < limit).float().sum()}
+        hits = reduce((batch["classes"] < limit).float())
+        return {"loss": classify(model, batch), "hits": hits, "logits": logits(model, batch)}
 
-    model = Text()
-    with splitting(model, loss) as engine:
-        for limit in (0, WORDS, WORDS):  # noqa: B007
-            step, plain = assert_plain(engine, model, loss, texts(), path="split skipping")
-            assert step.outputs["hits"] == plain["hits"]
+    model, rarest = Text(), int(texts()["classes"].min())
+    with splitting(model, loss, **options) as engine:
+        for limit in (0, rarest + 1, WORDS):  # noqa: B007
+            step, plain = assert_plain(engine, model, loss, texts(), path={"split skipping", "split trimmed"})
+            assert float(step.outputs["hits"]) == pytest.approx(float(plain["hits"]))

@@ -117,7 +117,7 @@ def reasons_on_rank(rank, size):
     losses = with_a_collective, partial(with_another_ddp, DistributedDataParallel(nn.Linear(WORDS, WORDS)))
     reasons = []
     for loss in losses:
-        with splitting(Text(depth=1), loss, exchange=wavelet.AllReduce()) as engine:
+        with splitting(Text(depth=1), loss, exchange=wavelet.exchange.AllReduce()) as engine:
             engine.backward(texts(rank))
         reasons.append(engine.schedule.reason)
     return reasons

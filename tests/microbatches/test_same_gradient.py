@@ -71,12 +71,17 @@ WHOLE = {
     "preference": preference,
     "root": lambda model, batch: masked_mean(model, batch).sqrt(),
     "two means": lambda model, batch: classify(model, batch) + next_token(model, batch),
+    "class weights and a penalty": lambda model, batch: (
+        TRIMMED["class weights"](model, batch) + model.words.weight.norm()
+    ),
     "hardest": lambda model, batch: classify(model, batch, reduction="none").max(),
     "only in training": lambda model, batch: contrastive(model, batch) if model.training else classify(model, batch),
 }
 
 
 LOSSES = TRIMMED | UNTRIMMED | WHOLE
+UNCERTAIN = "two means", "hardest", "root", "class weights and a penalty"
+"""These add up for some samples, which may be the checked ones."""
 
 
 Named = namedtuple("Named", texts())
@@ -110,9 +115,8 @@ def test_microbatches_that_skip_their_padding_keep_their_width_and_get_two_waves
 
 
 @pytest.mark.ci_cases("tokens", "own weight", "last column", "contrastive")
-@pytest.mark.parametrize("name", [name for name in LOSSES if name not in ("two means", "hardest", "root")])
+@pytest.mark.parametrize("name", [name for name in LOSSES if name not in UNCERTAIN])
 def test_random_paddings_layouts_and_sizes(name):
-    """The three losses that are left out add up for some samples, which may be the checked ones."""
     counts = [count for seed in range(6) for count in random_batches(LOSSES[name], f"{name} {seed}")]
     assert max(counts) == 1 if name in WHOLE else sum(count > 1 for count in counts) >= 3, counts
 
@@ -170,9 +174,8 @@ def learned_weights(model, batch):
 
 ADDS_UP = {
     "label smoothing": lambda model, batch: classify(model, batch, label_smoothing=0.1),
-    "class weights and a penalty": lambda model, batch: (
-        classify(model, batch, weight=torch.linspace(0.1, 20, WORDS))
-        + 1e-4 * sum(each.square().sum() for each in model.parameters())
+    "a penalty on all parameters": lambda model, batch: (
+        classify(model, batch) + 1e-4 * sum(each.square().sum() for each in model.parameters())
     ),
     "a root of the parameters": lambda model, batch: classify(model, batch) + model.words.weight.norm(),
     "a mean over selected samples": lambda model, batch: each_sample(model, batch)[batch["classes"] > 3].mean(),
@@ -205,6 +208,11 @@ def test_equal_lengths_leave_open_whether_a_mean_is_over_samples_or_tokens():
     with splitting(model, masked_next_token, skip=False) as engine:
         assert_plain(engine, model, masked_next_token, texts(padding="none"), path="split")
         assert_plain(engine, model, masked_next_token, texts(1), path="split trimmed")
+
+
+def test_a_single_sample_that_sets_two_weightings_apart_is_checked():
+    """Only the first sample has a label in the first column, which the loss does not count."""
+    run_all(Text(), masked_next_token, [texts(prompts=True)], "split skipping")
 
 
 def test_a_microbatch_without_targets_counts_for_nothing():

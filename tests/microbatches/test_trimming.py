@@ -97,3 +97,16 @@ def test_padding_that_the_check_has_not_seen_is_checked_when_it_comes():
         with splitting(model, loss, skip=False) as engine:
             assert_plain(engine, model, loss, texts(padding="none"), path="split")
             assert_plain(engine, model, loss, texts(), path=path)
+
+
+def test_silence_at_the_end_of_a_sequence_is_no_padding():
+    def loss(model, batch):
+        is_real = torch.arange(batch["features"].size(1)) < batch["lengths"][:, None]
+        return ((model(batch["features"]).square().sum(2) * is_real).sum(1) / batch["lengths"] ** 0.5).mean()
+
+    torch.manual_seed(0)
+    lengths = torch.arange(5, 15)
+    features = torch.randn(10, 14, 6) * (torch.arange(14) < lengths[:, None])[..., None]
+    silent = features * (torch.arange(14) < 3)[:, None]
+    batches = [{"features": each, "lengths": lengths} for each in (features, silent)]
+    run_all(torch.nn.Linear(6, 4), loss, batches, "split trimmed", microbatches=2, skip=False)

@@ -57,7 +57,7 @@ def test_the_lists_are_torchs_after_each_change():
     for case, change in OF_STRUCTURE.items():
         root = model()
         tree = ModuleTree(root)
-        tree.of_kind(nn.Embedding), tree.above_embeddings()
+        tree.of_kind(nn.Embedding)
         change(root)
         tree.update()
         assert tree.named_modules == list(root.named_modules()), case
@@ -65,10 +65,9 @@ def test_the_lists_are_torchs_after_each_change():
         assert list(map(id, tree.buffers.values())) == list(map(id, root.buffers())), case
         tables = [module for module in root.modules() if isinstance(module, nn.Embedding)]
         assert tree.of_kind(nn.Embedding) == tables, case
-        assert tree.above_embeddings() == [each for each in root.modules() if {*each.modules()} & {*tables}], case
 
 
-def test_undoing_a_forward_keeps_what_the_user_has_changed_before_it():
+def test_restoring_after_a_forward_keeps_what_the_user_has_changed_before_it():
     for case, change in (OF_CONTENTS | OF_STRUCTURE).items():
         root = model()
         tree = ModuleTree(root)

@@ -17,10 +17,8 @@ from tests.support.texts import Text, next_token, texts
 
 SOURCE = Path(__file__).parents[2] / "src"
 LAYERS = {
-    "": "_utils devices exchange decisions model batch tape waves safety optimizations engine "
+    "": "_utils devices exchange model batch tape waves microbatches engine "
     "checkpoints jobs planning integrations tools",
-    "safety": "state checks",
-    "optimizations": "kernels microbatches skipping",
     "engine": "optimizers common runner synchronous asynchronous",
     "tools": "report bench cli",
 }
@@ -29,7 +27,6 @@ APART = [
     {"checkpoints", "jobs", "planning", "integrations"},
     {"integrations", "tools"},
     {"waves.schedules", "waves.memory", "waves.overlap"},
-    {"optimizations.microbatches", "optimizations.skipping"},
     {"engine.synchronous", "engine.asynchronous"},
 ]
 """Packages that do not import each other at all."""
@@ -143,7 +140,7 @@ def test_microbatches_inside_modules_do_not_import_the_budget(trees):
 
 
 DEFAULT_PATH = (
-    *(f"wavelet.{name}." for name in ("batch", "safety", "optimizations")),
+    *(f"wavelet.{name}." for name in ("batch", "microbatches")),
     *(f"wavelet.engine.{name}." for name in ("runner", "synchronous")),
     "wavelet.model.outputs",
 )
@@ -153,7 +150,8 @@ def test_no_decision_of_the_default_path_reads_a_message(trees):
     """Messages are in ``.text`` and ``.reason``, or come from an exception."""
     decisions = []
     for name, tree in trees.items():
-        for node in ast.walk(tree) if name.startswith(DEFAULT_PATH) else ():
+        is_deciding = name.startswith(DEFAULT_PATH) and not name.endswith(".describing")
+        for node in ast.walk(tree) if is_deciding else ():
             if isinstance(node, ast.Compare):
                 decisions.append(ast.unparse(node))
             elif isinstance(node, (ast.If, ast.IfExp, ast.While)):
@@ -163,7 +161,7 @@ def test_no_decision_of_the_default_path_reads_a_message(trees):
 
 
 def test_no_object_of_the_default_path_sets_an_attribute_of_another(trees):
-    """An object may set those of the records that it owns, and of what it has just made."""
+    """An object may set those of the records that it owns."""
     owners = {
         ast.unparse(node.value)
         for name, tree in trees.items()
@@ -171,9 +169,8 @@ def test_no_object_of_the_default_path_sets_an_attribute_of_another(trees):
         if name.startswith(DEFAULT_PATH) and isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
         if node.attr not in ("grad", "data", "cell_contents")  # the user's tensors and variables
     }
-    owned = {"self.counts", "self.products", "self.setbacks", "setbacks", "_local", "_this_thread"}
-    just_made = {"arranged", "deferred", "lazy"}
-    assert owners == {"self", "ctx", *owned, *just_made}  # autograd's functions keep their state in ctx
+    owned = {"finding", "savings", "self.meter", "self._room"}
+    assert owners == {"self", "ctx", *owned}  # autograd's functions keep their state in ctx
 
 
 def test_the_library_does_not_load_the_tools():
@@ -188,7 +185,7 @@ model = Text()
 with wavelet.testing.as_large_model():
     with wavelet.Wavelet(model, torch.optim.SGD(model.parameters()), next_token) as engine:
         engine.step(texts())
-assert path_of(engine.schedule) == "split skipping"
+assert path_of(engine.schedule) == "whole skipping"
 print(*sys.modules)
 """
 ON_DEMAND = (
@@ -218,9 +215,9 @@ def test_a_batch_on_one_rank_crosses_only_the_engine_and_its_own_layers(large_mo
             engine.step(texts(1))
         finally:
             sys.setprofile(None)
-    assert engine.schedule.name == "tick-tock"
+    assert engine.schedule.name == "serial"
     assert engine.schedule.computed < 1
-    layers = {"engine", "optimizations", "safety", "waves", "tape", "batch", "model", "decisions", "devices", "_utils"}
+    layers = {"engine", "microbatches", "waves", "tape", "batch", "model", "devices", "_utils"}
     assert crossed == layers
 
 

@@ -12,10 +12,19 @@ from wavelet.batch.cost import Cost, elements_of
 from wavelet.batch.padding import Side, find_sides, needed_widths, sample_lengths, trim
 from wavelet.batch.rows import CannotSplit, Rows
 from wavelet.devices import Device
-from wavelet.microbatches.independence import Comparison, Forward, Inconclusive, compare, samples_to_check
-from wavelet.microbatches.merging import MergeRules, learn_merge_rules
-from wavelet.microbatches.microbatch import Microbatch
-from wavelet.microbatches.weighting import count
+from wavelet.microbatches.independence import (
+    NUM_SAMPLES,
+    TOLERANCE_IN_16_BITS,
+    Comparison,
+    Forward,
+    Inconclusive,
+    compare,
+    results_of,
+    samples_to_check,
+)
+from wavelet.microbatches.merging import MergeRules, are_ambiguous, learn_merge_rules
+from wavelet.microbatches.microbatch import Microbatch, Result
+from wavelet.microbatches.weighting import count, disagreement
 
 MAX_CHECKS = 4
 """A check is repeated if its samples have left a question open, such as one about padding. Three more tries suffice."""
@@ -75,13 +84,14 @@ class LossCheck:
     device: Device
     rows: Rows
     padding_ids: Sequence[int]
-    trims: bool
-    max_samples: int
+    trims: bool = False
+    max_samples: int = NUM_SAMPLES
 
     def run(self, known: Finding) -> Finding:
         """Return what is known after this check. It can only narrow what an earlier one has allowed."""
         sides = find_sides(self.rows.batch, self.padding_ids) if self.rows.is_aligned else []
-        few = self.rows.subset(samples_to_check(sample_lengths(self.rows, sides).sum(1), self.max_samples))
+        lengths = sample_lengths(self.rows, sides).sum(1)
+        few = self.rows.subset(samples_to_check(lengths, self.max_samples, self._most_telling(known.weightings)))
         whole = self._microbatch(few, list(range(few.size)), ())
         known = replace(known, num_checks=known.num_checks + 1)
         may_trim = self.trims and known.untrimmed in ("", NO_PADDING_SEEN)
@@ -100,12 +110,44 @@ class LossCheck:
             return known if known.weightings else replace(known, refusal=str(errors[-1]))
         return replace(known, refusal=str(errors[-1]), is_open=False)
 
+    def settle_outputs(self, known: Finding, results: Sequence[Result]) -> MergeRules:
+        """Narrow merge rules that disagree about a batch's ``results``, as a sum and a mean do once they are not zero.
+
+        The check's few samples might give zero again, so a microbatch that has not runs whole and in halves.
+        """
+        # Two copies of a result have another sum than mean, unless it is zero.
+        telling = next((part for part in results if are_ambiguous([part, part], known.outputs)), results[-1])
+        indexes = telling.microbatch.rows
+        indexes = indexes if len(indexes) >= 2 * known.min_rows else 2 * indexes
+        sides, numbers = known.sides, list(range(len(indexes)))
+        widths = needed_widths(self.rows.select(indexes), sides)
+
+        def of_same_width(group: list[int]) -> Microbatch:
+            selected = self._microbatch(self.rows, [indexes[number] for number in group], ())
+            batch = trim(selected.batch, sides, widths)[0] if sides else selected.batch
+            return Microbatch(batch, group, selected.counts, ((0, 0),) * len(sides))
+
+        middle = len(numbers) // 2
+        groups = list(map(of_same_width, (numbers, numbers[:middle], numbers[middle:])))
+        whole, *halves = results_of(self.forward, self.model, self.device, groups)
+        try:
+            return learn_merge_rules(whole.outputs, halves, known.outputs, TOLERANCE_IN_16_BITS)
+        except CannotSplit:
+            return known.outputs
+
+    def _most_telling(self, weightings: Sequence[str]) -> list[int]:
+        """Return the sample about which the weightings that an earlier check has left disagree most."""
+        if len(weightings) < 2:
+            return []
+        samples = [self._microbatch(self.rows, [index], ()) for index in range(self.rows.size)]
+        return [int(disagreement(samples, weightings).argmax())]
+
     def _ways(self, few: Rows, sides: list[Side], min_rows: int) -> Iterator[tuple[list[Side], list[list[int]]]]:
         """Yield the sides to trim and the samples of each part, with the most useful way first."""
         first, *others = range(few.size)
         groupings = [[[first], others[::-1]]]  # in reverse, which breaks up any pairs that the loss relies on
         if few.size >= 4:  # many losses fail for a single sample, as after a ``squeeze()``
-            groupings = [*groupings[min_rows - 1 :], [[first, others[-1]], others[:-1]]]
+            groupings = [*groupings[min_rows - 1 :], [[others[-1], first], others[:-1]]]
         for groups in groupings:
             if sides and any(map(any, self._microbatch(few, groups[0], sides).cuts)):
                 yield sides, groups

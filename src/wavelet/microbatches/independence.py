@@ -26,12 +26,13 @@ from wavelet.devices.available_memory import is_allocation_failure
 from wavelet.devices.device import Device, RandomState
 from wavelet.microbatches.microbatch import Microbatch, Result
 from wavelet.microbatches.noise import ConstantNoise
-from wavelet.microbatches.rehearsal import Rehearsal
+from wavelet.microbatches.rehearsal import DroppedActivations, Rehearsal
 from wavelet.microbatches.weighting import all_shares
 from wavelet.model.graph import Graph
 from wavelet.model.loss import num_targets
 from wavelet.model.snapshot import Snapshot
 from wavelet.tape.mode import inside
+from wavelet.waves.executor import without_autocast
 
 TOLERANCE = 1e-4
 """The relative difference that counts as rounding in float32, whose sums depend on their order."""
@@ -90,11 +91,11 @@ class _Trial(NamedTuple):
     is_serial: bool
 
 
-def samples_to_check(lengths: Tensor, count: int = NUM_SAMPLES) -> list[int]:
-    """Return the indexes of at most ``count`` samples of different ``lengths``, the shortest first."""
+def samples_to_check(lengths: Tensor, count: int = NUM_SAMPLES, preferred: Sequence[int] = ()) -> list[int]:
+    """Return the indexes of at most ``count`` samples of different ``lengths``: the shortest, then ``preferred``."""
     order = lengths.argsort(stable=True).tolist()
-    chosen = [order[round(quantile * (len(order) - 1))] for quantile in _QUANTILES]
-    return list(dict.fromkeys([*chosen, *order]))[:count]
+    shortest, *others = [order[round(quantile * (len(order) - 1))] for quantile in _QUANTILES]
+    return list(dict.fromkeys([shortest, *preferred, *others, *order]))[:count]
 
 
 def compare(
@@ -137,6 +138,20 @@ def compare(
     return Comparison(weightings, together.result, results, tolerance, counts, together.is_serial, changed)
 
 
+def results_of(forward: Forward, module: nn.Module, device: Device, samples: Sequence[Microbatch]) -> list[Result]:
+    """Rehearse only the forwards, which need no memory for activations."""
+    results = []
+    with Rehearsal(module, device), inside(None, is_idle=True), eager(), DroppedActivations(module):
+        random_state = RandomState(device)
+        for microbatch in samples:
+            random_state.restore()
+            with ConstantNoise():
+                loss, weight, outputs = forward(microbatch.batch)
+            reported = num_targets(loss, waits=True) if weight is None else weight
+            results.append(Result(microbatch, loss.detach(), reported, outputs))
+    return results
+
+
 def _run(
     forward: Forward, leaves: Sequence[Tensor], rehearsal: Rehearsal, random_state: RandomState, samples: Microbatch
 ) -> _Trial:
@@ -166,7 +181,7 @@ def _sketched_gradient(loss: Tensor, leaves: Sequence[Tensor]) -> Tensor:
     hooks = [leaf.register_post_accumulate_grad_hook(take) for leaf in leaves]
     try:
         if loss.requires_grad:
-            with ConstantNoise():  # a checkpointed block draws again
+            with without_autocast(loss.device), ConstantNoise():  # a checkpointed block draws again
                 loss.backward()
     finally:
         for hook in hooks:

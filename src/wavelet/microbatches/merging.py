@@ -94,9 +94,9 @@ def merge_outputs(parts: Sequence[Result], rules: MergeRules) -> dict[str, Any]:
 
 def are_ambiguous(parts: Sequence[Result], rules: MergeRules) -> bool:
     """Whether rules that have matched by coincidence, as a sum and a mean of zeros do, now give different results."""
-    with suppress(CannotSplit):
-        for name, rules_by_leaf in rules.items():
-            if any(len(leaf_rules) > 1 for leaf_rules in rules_by_leaf):
+    for name, rules_by_leaf in rules.items():
+        if any(len(leaf_rules) > 1 for leaf_rules in rules_by_leaf):
+            with suppress(CannotSplit):
                 for first, *others in _results_by_leaf(name, parts, rules_by_leaf):
                     if not all(is_close_leaf(other, first, _AGREEMENT) for other in others):
                         return True

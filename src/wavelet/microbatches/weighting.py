@@ -85,8 +85,13 @@ def all_shares(results: Sequence[Result]) -> dict[str, list[float]]:
 
 def do_agree(microbatches: Sequence[Microbatch], weightings: Sequence[str]) -> bool:
     """Whether all of ``weightings`` that are known before the forwards give the microbatches the same shares."""
+    return bool(disagreement(microbatches, weightings).max() < _SAME_SHARE)
+
+
+def disagreement(microbatches: Sequence[Microbatch], weightings: Sequence[str]) -> numpy.ndarray[Any, Any]:
+    """Return for each microbatch how far apart its shares are under these ``weightings``."""
     shares = [found for name, found in known_shares(microbatches).items() if name in weightings]
-    return not shares or bool(numpy.ptp(numpy.array(shares), axis=0).max() < _SAME_SHARE)
+    return numpy.asarray(numpy.ptp(shares or [[0.0] * len(microbatches)], axis=0))
 
 
 def weighted(loss: Tensor, factor: float | Tensor) -> Tensor:

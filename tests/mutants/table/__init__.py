@@ -1,38 +1,34 @@
-"""The mutants, with a module for each area of the default path."""
+"""The mutants, with a module for each area."""
 
 from . import (
     attention,
     convolutional,
-    engine,
     exact_waves,
     front_ends,
     inside,
-    lengths,
+    microbatches,
     overlap,
     processors,
     products,
-    saved_work,
     split_products,
-    swapped_weights,
     tape,
     tape_images,
+    used_rows,
 )
 
 __all__ = ["MUTANTS"]
 
 MUTANTS = [
-    *engine.MUTANTS,
+    *microbatches.MUTANTS,
     *inside.MUTANTS,
-    *lengths.MUTANTS,
     *attention.MUTANTS,
     *overlap.MUTANTS,
     *products.MUTANTS,
     *split_products.MUTANTS,
     *tape.MUTANTS,
     *convolutional.MUTANTS,
-    *saved_work.MUTANTS,
+    *used_rows.MUTANTS,
     *front_ends.MUTANTS,
-    *swapped_weights.MUTANTS,
     *exact_waves.MUTANTS,
     *processors.MUTANTS,
     *tape_images.MUTANTS,

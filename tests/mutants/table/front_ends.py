@@ -9,17 +9,17 @@ EVALUATOR = "tests/engine/test_evaluator.py"
 MUTANTS = [
     Mutant(
         "scope-of-engines-step",
-        "engine/wavelet.py",
-        "with on_this_thread(leave_alone):\n            return self.runtime.step(batch)",
-        "if True:\n            return self.runtime.step(batch)",
-        f"{MODELS}::test_an_engine_of_the_scripts_has_the_same_bits[{{'waves': 1}}]",
+        "engine/runner/fast_path.py",
+        "on_this_thread(leave_alone if",
+        "on_this_thread(partial(self._adopter(Switches()).claim, savings) if",
+        "tests/integrations/launcher/test_models.py::test_an_engine_of_the_scripts_has_the_same_bits[{'waves': 1}]",
     ),
     Mutant(
         "scope-of-engines-model",
-        "engine/wavelet.py",
-        "ModelScope(model, leave_alone)",
-        "ModelScope(nn.Module(), leave_alone)",
-        f"{MODELS}::test_an_engine_of_the_scripts_has_the_same_bits[{{'waves': 1}}]",
+        "engine/synchronous/core.py",
+        "ModelScope(model, leave_alone if",
+        "ModelScope(nn.Module(), leave_alone if",
+        "tests/integrations/launcher/test_models.py::test_an_engine_of_the_scripts_has_the_same_bits[{'waves': 1}]",
     ),
     Mutant(
         "scope-inside-engine",

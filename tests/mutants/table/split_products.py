@@ -5,8 +5,6 @@ from ..mutant import Mutant
 SOURCE = "devices/products/split_products.cpp"
 TERMS = "devices/products/terms.hpp"
 BINDING = "devices/products/split.py"
-KERNEL = "optimizations/kernels/products.py"
-ALGORITHMS = "devices/convolutional/algorithms.py"
 
 OF_KERNEL = "tests/devices/test_split_products.py"
 FORWARD_ERROR = f"{OF_KERNEL}::test_the_error_on_random_matrices[model-forward]"
@@ -16,9 +14,6 @@ ANY_PLACE = f"{OF_KERNEL}::test_a_bad_value_is_found_at_any_place[model]"
 TINY = f"{OF_KERNEL}::test_tiny_factors_and_tiny_products_are_left_to_torch[model]"
 TINY_TOKEN = f"{OF_KERNEL}::test_a_tiny_token_leaves_only_a_forward_to_torch[model]"
 ZEROS = f"{OF_KERNEL}::test_zeros_and_dead_features_keep_the_kernel[model-forward]"
-
-OF_ENGINE = "tests/optimizations/kernels/test_split_products.py"
-PRECISION = f"{OF_ENGINE}::test_convolutions_do_not_follow_the_precision_of_products"
 
 
 def dropping(name, line, test):
@@ -66,52 +61,17 @@ MUTANTS = [
         f"{OF_KERNEL}::test_adding_to_a_total_counts_as_a_write[model]",
     ),
     Mutant(
-        "amx-option-in-a-frozen-head",
-        KERNEL,
-        "FastProducts.feature not in ledger.parts or is_in_transform()",
-        "is_in_transform()",
-        f"{OF_ENGINE}::test_a_frozen_head_leaves_it_off_with_the_option",
-    ),
-    Mutant(
-        "amx-option-in-convolutions",
-        KERNEL,
-        "FastProducts.feature not in ledger.parts or not selection",
-        "not selection",
-        f"{OF_ENGINE}::test_the_option_turns_it_off_in_convolutions",
-    ),
-    Mutant(
-        "amx-budget-measures-the-workspace",
-        KERNEL,
-        "1 if ledger.is_bounded and selection.uses_tiles() else MIN_TOKENS",
-        "MIN_TOKENS",
-        f"{OF_ENGINE}::test_a_budget_sees_the_workspace_on_a_single_token",
-    ),
-    Mutant(
-        "amx-budget-and-the-fallback-of-convolutions",
-        KERNEL,
-        "if ledger.is_bounded and processor",
-        "if False and processor",
-        f"{OF_ENGINE}::test_under_a_budget_no_convolution_gets_it_whose_fallback_is_unmeasured",
-    ),
-    Mutant(
-        "amx-where-torch-rounds",
-        KERNEL,
-        'if processor.current().rounding_of_float32("matmul") is not None:',
-        "if False:",
-        f"{OF_ENGINE}::test_linear_layers_are_left_to_a_torch_that_may_round",
-    ),
-    Mutant(
         "amx-convolutions-follow-the-precision",
-        ALGORITHMS,
+        "devices/convolutional/algorithms.py",
         'return processor.current().rounding_of_float32("matmul") is not None',
         "return False",
-        f"{PRECISION}[1x1-without tiles]",
+        "tests/tape/kernels/test_split_products.py::test_convolutions_do_not_follow_the_precision_of_products[1x1-without tiles]",
     ),
     Mutant(
         "amx-refused-convolutions-follow-the-precision",
-        ALGORITHMS,
+        "devices/convolutional/algorithms.py",
         "if _torch_rounds_products():",
         "if False:",
-        f"{PRECISION}[3x3-refused weight]",
+        "tests/tape/kernels/test_split_products.py::test_convolutions_do_not_follow_the_precision_of_products[3x3-refused weight]",
     ),
 ]

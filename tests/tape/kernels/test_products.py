@@ -11,8 +11,10 @@ import wavelet
 from tests.support.processors import WITHOUT_BF16, imitate
 from wavelet._utils._torch.copy_on_write import address_of
 from wavelet.devices.products import calls, native
+from wavelet.model.graph import Graph
 
 from ..models import Encoder, assert_close, assert_same, gradients, of_real, run
+from .kernel_calls import by_kernel
 
 
 @pytest.fixture
@@ -40,6 +42,28 @@ def test_two_backwards_and_a_penalty_are_torchs(with_kernel, skip, dtype, kernel
 
 def test_the_switch(with_kernel):
     assert "fast products" not in assert_same(lambda model: of_real(run(model)), fast_products=False).kernels
+
+
+def test_what_the_kernel_would_get_wrong_is_left_to_torch(with_kernel):
+    inputs, weight, bias = torch.randn(5, 4), torch.randn(4, 4), torch.randn(4)
+    assert by_kernel(F.linear, (inputs, weight)) is not None
+    assert by_kernel(F.linear, (inputs, weight), bias=bias) is None
+    assert by_kernel(F.linear, (inputs, weight[:, :3])) is None
+    assert by_kernel(F.linear, (inputs.double(), weight.double())) is None
+    assert by_kernel(F.linear, (inputs.to_sparse(), weight)) is None
+    assert by_kernel(torch.addmm, (bias, inputs, weight), alpha=2) is None
+    assert by_kernel(torch.addmm, (0.5, bias, inputs, weight)) is None
+    with torch.autocast("cpu"):
+        assert by_kernel(F.linear, (inputs, weight)).dtype == torch.bfloat16
+
+
+def test_only_a_users_function_costs_the_second_wave(with_kernel):
+    class Own(torch.autograd.Function):
+        forward = backward = staticmethod(lambda context, tensor: tensor.clone())
+
+    output = by_kernel(F.linear, (torch.randn(5, 4, requires_grad=True), torch.randn(4, 4)))
+    assert Graph(output).python_function == ""
+    assert Graph(Own.apply(output)).python_function == "OwnBackward"
 
 
 def test_a_kernel_does_not_copy_the_weight_that_a_tape_shares(with_kernel):

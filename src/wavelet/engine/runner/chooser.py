@@ -113,11 +113,16 @@ class Chooser:
         split = Split.whole(batch, reason) if reason else self._checked(context, request, rows, limit)
         return self._forced(rows, request.count, split) if request.count and split.is_whole else split
 
-    def note_results(self, split: Split, results: Sequence[Result]) -> None:
-        """Have the next batch checked if this one has shown that an output's merging is still ambiguous."""
-        finding = split.finding
-        if finding is not None and finding.num_checks < MAX_CHECKS and are_ambiguous(results, finding.outputs):
-            finding.is_open = True
+    def settle_outputs(self, context: BatchContext, finding: Finding, results: Sequence[Result]) -> bool:
+        """Check again if a batch's results have shown that an output's merging is ambiguous, and return whether so."""
+        if finding.num_checks >= MAX_CHECKS or not are_ambiguous(results, finding.outputs):
+            return False
+        assert not isinstance(context.rows, str)
+        check = LossCheck(self._run_for_check, self._model.module, self._device, context.rows, context.padding_ids)
+        with self.clock.timing(Phase.CHECKING):
+            finding.outputs = check.settle_outputs(finding, results)
+        finding.num_checks += 1
+        return True
 
     def state_dict(self) -> dict[str, Any]:
         """Return the findings as plain values."""
@@ -151,13 +156,20 @@ class Chooser:
         self, context: BatchContext, request: SplitRequest, rows: Rows, limit: Callable[[], CheckLimit]
     ) -> Split:
         finding = self.findings.get(context.kind, Finding())
-        has_checks_left = finding.num_checks < MAX_CHECKS
         # An inconclusive check is repeated at growing intervals, however often that takes.
-        is_due = finding.is_open and (has_checks_left or context.number.bit_count() == 1)
-        if not is_due:
+        if finding.is_open and (finding.num_checks < MAX_CHECKS or context.number.bit_count() == 1):
+            finding = self._check(context, request, rows, limit, finding)
+        split = self._allowed(context, request, rows, finding)
+        while finding.num_checks < MAX_CHECKS and _raises_question(split, context, request):
+            earlier, finding = finding, self._check(context, request, rows, limit, finding)
             split = self._allowed(context, request, rows, finding)
-            if not has_checks_left or not _raises_question(split, context, request):
-                return split
+            if finding.weightings == earlier.weightings:  # another check would take the same samples
+                break
+        return split
+
+    def _check(
+        self, context: BatchContext, request: SplitRequest, rows: Rows, limit: Callable[[], CheckLimit], known: Finding
+    ) -> Finding:
         max_samples, saving = limit()
 
         def forward(batch: Any) -> tuple[Tensor, float | None, Mapping[str, Any]]:
@@ -168,8 +180,8 @@ class Chooser:
             forward, self._model.module, self._device, rows, request.padding_ids, request.trims, max_samples
         )
         with self.clock.timing(Phase.CHECKING):
-            self.findings[context.kind] = finding = check.run(finding)
-        return self._allowed(context, request, rows, finding)
+            self.findings[context.kind] = check.run(known)
+        return self.findings[context.kind]
 
     def _allowed(self, context: BatchContext, request: SplitRequest, rows: Rows, finding: Finding) -> Split:
         if finding.refusal:
@@ -181,10 +193,10 @@ class Chooser:
         return Split.whole(context.batch, "the batch has too few samples" if has_too_few else TOO_SMALL)
 
     def _run_for_check(self, batch: Any) -> tuple[Tensor, float | None, Mapping[str, Any]]:
-        """Call the loss in float32, where rounding hides less, unless a budget has no room for that."""
-        is_bounded = self.options.memory_limit is not None
-        options = self.options if is_bounded else replace(self.options, autocast=None)
-        with nullcontext() if is_bounded else without_autocast(self._model.device):
+        """Call the loss in float32, where rounding hides less, unless a budget or 16-bit weights need autocast."""
+        keeps_autocast = self.options.memory_limit is not None or self._model.has_16_bit_weights
+        options = self.options if keeps_autocast else replace(self.options, autocast=None)
+        with nullcontext() if keeps_autocast else without_autocast(self._model.device):
             loss, weight, outputs = run_loss(self._model, options, move(batch, None, copy=True))
         return loss, weight, without_caches(outputs)
 

@@ -20,7 +20,7 @@ PLAIN_BY_OPTIONS = "the options ask for the plain loop's forward"
 _NOT_ASKED = Optimization(MICROBATCHES, False, "they were not asked for", "To save memory, pass microbatches='auto'.")
 
 
-class Outcome(NamedTuple):
+class BatchOutcome(NamedTuple):
     """What is kept of a batch. It holds no tensor.
 
     Args:
@@ -40,7 +40,7 @@ class Outcome(NamedTuple):
     entries: tuple[Optimization, ...] = ()
 
     @classmethod
-    def of(cls, choice: BatchChoice, savings: Savings, obstacle: str) -> Outcome:
+    def of(cls, choice: BatchChoice, savings: Savings, obstacle: str) -> BatchOutcome:
         """Summarize a batch. ``obstacle`` is the reason why it has run in one wave although more were planned."""
         split, schedule, notes = choice.split, choice.schedule, choice.notes
         if obstacle:
@@ -58,7 +58,7 @@ class Outcome(NamedTuple):
         return cls(schedule, None if choice.switches is None else savings, split.reason, untrimmed, notes)
 
 
-def describe(outcome: Outcome, options: Options) -> Schedule:
+def describe(outcome: BatchOutcome, options: Options) -> Schedule:
     """Return the schedule of a batch, with what it has saved and why not more."""
     schedule = outcome.schedule
     if outcome.savings is not None:
@@ -79,7 +79,7 @@ def describe(outcome: Outcome, options: Options) -> Schedule:
     )
 
 
-def _of_microbatches(outcome: Outcome) -> list[Optimization]:
+def _of_microbatches(outcome: BatchOutcome) -> list[Optimization]:
     schedule = outcome.schedule
     if schedule.microbatches == 1:
         return [Optimization(MICROBATCHES, False, outcome.unsplit) if outcome.unsplit else _NOT_ASKED]

@@ -29,6 +29,8 @@ class FastPath:
         self._adopters: dict[Switches, Adopter] = {}
         self._savings = Savings()
         self._of_evaluations = Savings()
+        if self.switches is not None:
+            self._adopter(self.switches)  # which patches torch, also for the calls before the first batch
 
     def scope(self, switches: Switches | None, savings: Savings) -> AbstractContextManager[None]:
         """Surround a batch's forwards and backwards. A budget passes fewer ``switches`` than the options have."""

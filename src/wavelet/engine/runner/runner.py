@@ -17,7 +17,7 @@ from wavelet.engine.runner.choice import BatchChoice
 from wavelet.engine.runner.chooser import Chooser
 from wavelet.engine.runner.context import BatchContext
 from wavelet.engine.runner.counters import Counters
-from wavelet.engine.runner.describing import Outcome, describe
+from wavelet.engine.runner.describing import BatchOutcome, describe
 from wavelet.engine.runner.fast_path import FastPath
 from wavelet.engine.runner.gradient import BatchGradient
 from wavelet.engine.runner.model import Model
@@ -72,7 +72,7 @@ class Runner:
         self._advice = PrecisionAdvice(model, options)
         self._reuse = MemoryReuse()
         self._logged: set[tuple[str, bool, str]] = set()
-        self.outcome: Outcome | None = None
+        self.outcome: BatchOutcome | None = None
 
     @property
     def schedule(self) -> Schedule:
@@ -84,7 +84,11 @@ class Runner:
         self.prepare(context)
         with self.counters.watching(), peers.batch():
             run = partial(self._run, request=request, peers=peers)
-            return run(self.chooser.choose(context)) if self.planner is None else self.planner.run(context, peers, run)
+            planner = self.planner
+            shares = run(self.chooser.choose(context)) if planner is None else planner.run(context, peers, run)
+        if shares.finding is not None and self.chooser.settle_outputs(context, shares.finding, shares.results):
+            shares.merge_outputs()
+        return shares
 
     def prepare(self, context: BatchContext) -> None:
         """Do what must happen once for each batch, before the loss is called."""
@@ -96,12 +100,13 @@ class Runner:
             if self.fast_path.switches is not None:
                 self._advice.give()
 
-    def report(self, outcome: Outcome) -> None:
+    def report(self, outcome: BatchOutcome) -> None:
         """Keep how the last batch ran, and log it if that is new."""
         self.outcome = outcome
         if logger.isEnabledFor(logging.INFO):
             schedule = self.schedule
-            if (key := (schedule.name, schedule.trimmed, schedule.reason)) not in self._logged:
+            key = schedule.name, schedule.trimmed, schedule.reason
+            if key not in self._logged:
                 self._logged.add(key)
                 logger.info("%s", schedule)
 
@@ -114,7 +119,7 @@ class Runner:
     def unmanaged_batch(self) -> Iterator[None]:
         """Surround a step whose forward and backward a framework may run by itself, and report what it saves."""
         savings, switches = self.fast_path.take_savings(), self.fast_path.switches
-        self.outcome = Outcome(Schedule("serial"), None if switches is None else savings)
+        self.outcome = BatchOutcome(Schedule("serial"), None if switches is None else savings)
         with self.fast_path.scope(switches, savings):
             yield
 
@@ -146,6 +151,5 @@ class Runner:
             BatchGradient(self.model, self.options, choice, request, peers) as gradient,
         ):
             obstacle = self.executor.run(choice.schedule, gradient)
-        self.chooser.note_results(choice.split, gradient.shares.results)
-        self.report(Outcome.of(choice, savings, obstacle))
+        self.report(BatchOutcome.of(choice, savings, obstacle))
         return gradient.shares

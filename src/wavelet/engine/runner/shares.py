@@ -63,12 +63,14 @@ class Shares:
         correction: The factor that the sum of the microbatches' gradients still lacks.
         outputs: The merged outputs of the whole batch.
         results: The result of each forward.
+        finding: The check's finding that has allowed the split, or None.
     """
 
     def __init__(self, split: Split, request: GradientRequest, *, is_averaged_at_once: bool) -> None:
         self._split = split
         self._request = request
         self._is_averaged_at_once = is_averaged_at_once
+        self.finding = split.finding
         self.results: list[Result] = []
         self._weights: list[float | None] = []
         self._shares: list[float] = []
@@ -102,6 +104,10 @@ class Shares:
             self._finish(estimate)
         return share * estimate
 
+    def merge_outputs(self) -> None:
+        """Set ``outputs`` by the rules that the checks have found."""
+        self.outputs = merge_outputs(self.results, {} if self.finding is None else self.finding.outputs)
+
     def reported(self) -> tuple[float | None, float | None]:
         """Return the ``"weight"`` and the targets of the whole batch, as the request's ``factor`` gets them."""
         return total_of(self._weights), total_of([result.reported for result in self.results])
@@ -118,9 +124,8 @@ class Shares:
         return torch.stack(terms).sum() if terms else self.results[0].loss
 
     def _finish(self, estimate: float) -> None:
-        finding = self._split.finding
         total = (sum(self._shares) if self._split.is_reported else 1.0) or 1.0
         self._shares = [share / total for share in self._shares]
-        self.outputs = merge_outputs(self.results, {} if finding is None else finding.outputs)
+        self.merge_outputs()
         self.factor = self._request.factor(*self.reported())
         self.correction = self.factor / (estimate * total)

@@ -12,7 +12,7 @@ from torch import nn
 from wavelet.devices import make_streams
 from wavelet.engine.common.step import Step
 from wavelet.engine.runner.context import BatchContext
-from wavelet.engine.runner.describing import OVERLAP, Outcome
+from wavelet.engine.runner.describing import OVERLAP, BatchOutcome
 from wavelet.engine.runner.shares import GradientRequest, Shares
 from wavelet.engine.synchronous.core import EngineCore
 from wavelet.engine.synchronous.overlap.batches import OverlappedBatches, WaitingBatch
@@ -87,7 +87,7 @@ class ManyBatches:
             obstacle = work.run(schedule)
         if work.gradients:
             as_it_ran = schedules.over_batches(schedule, 1 if obstacle else len(work.gradients))
-            runner.report(Outcome(as_it_ran, None if runner.fast_path.switches is None else savings))
+            runner.report(BatchOutcome(as_it_ran, None if runner.fast_path.switches is None else savings))
             if obstacle:
                 self._report_obstacle(obstacle)
             else:
