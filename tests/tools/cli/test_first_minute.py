@@ -64,7 +64,7 @@ def test_every_exported_name_is_there_after_a_bare_import():
         assert "torch" not in sys.modules and set(wavelet.__all__) <= set(dir(wavelet))
         assert wavelet.waves.memory.plan.Plan is wavelet.Plan
         assert all(hasattr(package, name) for package in (wavelet, wavelet.jobs) for name in package.__all__)
-        assert wavelet.engine.synchronous.chooser.Chooser and not hasattr(wavelet, "missing")
+        assert wavelet.engine.runner.chooser.Chooser and not hasattr(wavelet, "missing")
     """
     subprocess.run([sys.executable, "-c", code], check=True)
 
@@ -82,13 +82,18 @@ def test_the_model_to_start_from_is_no_option(capsys):
     assert "without --model" in capsys.readouterr().err
 
 
-def test_checks_and_audits_are_named_and_kept_out_of_the_steady_speed(large_models, tiny, tmp_path, capsys):
-    assert run(["train", tiny, "--steps", "3", "--json", str(tmp_path / "out.json")]) == 0
-    printed = capsys.readouterr().out
-    assert printed.index("Checking") < printed.index("Auditing") < printed.index("Step 1/3")
-    assert printed.count("Auditing") == 1
-    result = json.loads((tmp_path / "out.json").read_text())
-    assert {"checking", "auditing"} <= result["phase_seconds"].keys()
+def test_only_a_request_is_checked_and_that_is_kept_out_of_the_steady_speed(large_models, tiny, tmp_path, capsys):
+    def train(*options):
+        assert run(["train", tiny, "--steps", "3", "--json", str(tmp_path / "out.json"), "--force", *options]) == 0
+        return capsys.readouterr().out, json.loads((tmp_path / "out.json").read_text())
+
+    printed, result = train()
+    assert "Checking" not in printed
+    assert "checking" not in result["phase_seconds"]
+    printed, result = train("--microbatches", "2")
+    assert printed.index("Checking") < printed.index("Step 1/3")
+    assert printed.count("Checking") == 1
+    assert "checking" in result["phase_seconds"]
     assert result["steady_samples_per_second"] > result["samples_per_second"]
 
 
@@ -97,12 +102,12 @@ def test_a_phase_inside_another_is_counted_once(monkeypatch):
     monkeypatch.setattr(phase_log, "time", type("Clock", (), {"perf_counter": lambda: now[0]}))
     log = phase_log.PhaseLog()
     stopwatch = log.stopwatch()
-    with listening(log.surround), pytest.raises(KeyError), in_phase(Phase.AUDITING):
+    with listening(log.surround), pytest.raises(KeyError), in_phase(Phase.CHECKING):
         now[0] += 1
         with in_phase(Phase.BUILDING_KERNELS):
             now[0] += 10
         now[0] += 100
         raise KeyError
     now[0] += 1000
-    assert stopwatch.by_phase() == {Phase.AUDITING: 101, Phase.BUILDING_KERNELS: 10}
+    assert stopwatch.by_phase() == {Phase.CHECKING: 101, Phase.BUILDING_KERNELS: 10}
     assert stopwatch.outside_phases() == 1000

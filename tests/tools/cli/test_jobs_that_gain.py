@@ -36,11 +36,11 @@ def _without_budgets(monkeypatch, tmp_path):
 
 def test_advise_recommends_a_default_that_is_faster(job, monkeypatch):
     imitate(monkeypatch, **WITHOUT_BF16)
-    compare, rates = autotune.compare, {"plain": 1.0, 1: 1.5, 2: 2.0}
+    compare, rates = autotune.compare, {"plain": 1.0, 1: 2.0, 2: 1.5}
     monkeypatch.setattr(autotune, "compare", lambda *given: {system: rates[system] for system in compare(*given)})
     assert run(["advise", f"{__file__}:{job}", "--seconds", "0.1", "--json", "advice.json"]) == 0
     advice = json.loads(Path("advice.json").read_text())
-    assert (advice["use"], advice["gain"]) == ("2", 2.0)
+    assert (advice["use"], advice["gain"]) == ("1", 2.0)
 
 
 def test_the_copies_of_a_trace_and_a_report_have_the_runs_optimizations(job, monkeypatch):

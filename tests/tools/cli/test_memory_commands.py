@@ -67,26 +67,27 @@ def test_a_model_is_planned_in_shards(wavelet, tiny, tmp_path):
 @pytest.mark.parametrize(
     ("rates", "use", "words"),
     [
-        ((100, 98, 130), 2, "Use two waves: they train at 1.30"),
-        ((100, 98, 80), "plain", "Waves do not pay here: two waves reach 0.80"),
-        ((100, 99, 101), "plain", "Waves do not pay here"),
-        ((100, 110, 111), 1, "A second wave does not pay here"),
+        ((100, 98, 130), 2, "Use two waves, with microbatches='auto': they train at 1.30"),
+        ((100, 120, 150), 2, "and the default at 1.20"),
+        ((100, 98, 80), "plain", "The default does not pay here: it trains at 0.98"),
+        ((100, 99, 101), "plain", "The default does not pay here"),
+        ((100, 110, 111), 1, "Use the default: it trains at 1.10"),
     ],
 )
 def test_the_advice(rates, use, words):
-    found, gain, sentence = judge(dict(zip(("plain", 1, 2), rates, strict=True)))
-    assert found == use
+    rates = dict(zip(("plain", 1, 2), rates, strict=True))
+    found, gain, sentence = judge(rates, {1: Schedule("serial", computed=0.5), 2: Schedule("tick-tock", 4, 2)})
+    assert (found, gain) == (use, rates[use] / 100)
     assert words in sentence
-    assert gain == (1.0 if use == "plain" else max(rates[2], rates[1]) / 100 if use == 2 else rates[1] / 100)
 
 
 def test_timings_of_one_schedule_give_no_advice_on_waves():
-    rates, whole = {"plain": 100, 1: 120, 2: 150}, Schedule("serial", reason="the model is small")
-    use, gain, sentence = judge(rates, {1: whole, 2: whole})
+    rates, plain = {"plain": 100, 1: 120, 2: 150}, Schedule("serial", reason="the model is small")
+    use, gain, sentence = judge(rates, {1: plain, 2: plain})
     assert (use, gain) == ("plain", 1.0)
     assert "the model is small" in sentence
-    split = Schedule("serial", microbatches=4, reason="there is one core")
-    assert judge(rates, {1: split, 2: split})[2].startswith("Use the default: it ran one wave")
+    skipping = Schedule("serial", computed=0.5)
+    assert judge(rates, {1: skipping, 2: skipping})[:2] == (1, 1.2)
 
 
 @pytest.mark.parametrize("rule", ["synchronous", "predicted"])

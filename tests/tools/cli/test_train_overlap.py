@@ -1,4 +1,4 @@
-"""`wavelet train --accumulate` gives the engine the batches of an update together, and `--report` draws the valley."""
+"""`wavelet train --accumulate` trains as the plain loop does, and `--report` draws the valley."""
 
 import json
 
@@ -42,12 +42,12 @@ def train(folder, name, *arguments):
 def test_it_trains_as_the_plain_loop_does(tmp_path):
     wanted, plain_weights = train(tmp_path, "plain", "--plain")
     found, weights = train(tmp_path, "waves")
-    assert "tick-tock over 4 batches" in found["schedule"]
+    assert "(whole batches, 1 wave)" in found["schedule"]
     assert found["losses"] == pytest.approx(wanted["losses"], rel=1e-4)
     torch.testing.assert_close(weights, plain_weights, rtol=1e-3, atol=1e-4)
 
 
-def test_a_checkpoint_inside_an_update_has_the_batches_that_waited(tmp_path):
+def test_a_checkpoint_inside_an_update_has_the_gradient_of_its_earlier_batches(tmp_path):
     _, wanted = train(tmp_path, "whole")
     saving = ["--save", f"{tmp_path}/saved", "--every", "5", "--keep", "9"]
     train(tmp_path, "first", *saving)
