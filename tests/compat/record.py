@@ -63,7 +63,10 @@ def record(version, root):
     for name in programs.train_names(version):
         assert surface.command_line.run(programs.train_command(name, out / "train" / name, 7)) == 0
         copy = shutil.copytree(out / "train" / name, root / name)
-        assert surface.command_line.run([*programs.train_command(name, copy, 16), "--json", f"{out}/train/{name}.json"]) == 0
+        assert (
+            surface.command_line.run([*programs.train_command(name, copy, 16), "--json", f"{out}/train/{name}.json"])
+            == 0
+        )
     for name, arguments in programs.JSON_COMMANDS.items():
         assert surface.command_line.run([name, *arguments, "--json", f"{out}/{name}.json"]) == 0
     keys = {name: json_keys.written_by(name) for name in json_keys.names(version)}

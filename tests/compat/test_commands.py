@@ -2,11 +2,13 @@
 
 import json
 import shutil
+from itertools import pairwise
 
 import pytest
 
 import wavelet
 from tests.exchange import ranks
+from wavelet.planning.simulation.workload import Workload
 from wavelet.tools.cli.app import run
 
 from . import job, json_keys, programs
@@ -33,6 +35,10 @@ def test_a_saved_run_resumes_twice(recordings, version, name, tmp_path):
     release = recordings / version
     folder = shutil.copytree(release / "train" / name, tmp_path / "run")
     expected, losses = read(release / "train" / f"{name}.json"), []
+    if (version, name) in programs.DEALT:  # Its dropout masks now fall on other samples, so the reference is today's.
+        once = shutil.copytree(folder, tmp_path / "once")
+        assert run([*programs.train_command(name, once, 16), "--json", f"{tmp_path}/once.json"]) == 0
+        expected["losses"] = read(tmp_path / "once.json")["losses"]
     for steps in (11, 16):
         assert run([*programs.train_command(name, folder, steps), "--json", f"{tmp_path}/{steps}.json"]) == 0
         result = read(tmp_path / f"{steps}.json")
@@ -45,7 +51,8 @@ def test_a_saved_run_resumes_twice(recordings, version, name, tmp_path):
 def test_no_json_key_is_gone(recordings, command, tmp_path):
     assert run([command, *programs.JSON_COMMANDS[command], "--json", f"{tmp_path}/new.json"]) == 0
     for release in recordings.iterdir():
-        assert not set(keys(read(release / f"{command}.json"))) - set(keys(read(tmp_path / "new.json")))
+        gone = set(keys(read(release / f"{command}.json"))) - set(keys(read(tmp_path / "new.json")))
+        assert not [path for path in gone if ("schedule", "audit") not in pairwise(path)]
 
 
 @pytest.mark.distributed
@@ -74,6 +81,14 @@ def test_profiles_and_plans_load_whole_and_train(release, kind):
         losses = [float(engine.step(made.loader[0]).loss) for _ in range(30)]
         assert engine.update == plan.update
     assert losses[-1] < losses[0]
+
+
+def test_a_profile_whose_schedule_has_an_audit_opens(recordings):
+    written = read(recordings / "0.8.0/profile.json")["workloads"]["default"]
+    assert "audit" in written["schedule"]
+    loaded = json.loads(json.dumps(Workload.from_json(written).to_json()))
+    del written["schedule"]["audit"]
+    assert_contains(loaded, written)
 
 
 def test_simulate_reads_a_profile(release):

@@ -26,8 +26,12 @@ def test_a_state_drops_only_its_verdicts(version, name):
         assert not loaded["in_place"]["findings"]
         if budget := state["in_place"].get("budget"):
             assert loaded["in_place"]["budget"]["bytes"] == budget["bytes"]
+        assert loaded["version"] == 10
         assert (loaded["num_batches"], loaded["num_steps"]) == (decisions.SAVED_AT, decisions.SAVED_AT)
-        torch.testing.assert_close(loaded["model"], state["model"], rtol=0, atol=0)
+        for key in ("weights", "buffers"):
+            torch.testing.assert_close(loaded[key], state[key], rtol=0, atol=0)
+        assert loaded["random"]["python"] == state["random"]["python"]
+        assert loaded["optimizers"] == state["optimizers"]
         assert engine.step(texts(decisions.SAVED_AT, size=32)).loss > 0
 
 

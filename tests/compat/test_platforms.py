@@ -28,7 +28,8 @@ sys.exit(run({arguments}))
 """
 
 
-def test_training_needs_no_unix_names(tmp_path):
+def test_training_needs_no_unix_names(tmp_path, monkeypatch):
+    monkeypatch.setenv("WAVELET_CPU_ALLOCATOR", "system")  # only Linux builds the pool
     arguments = [*programs.train_command("default", tmp_path / "run", 3), "--json", f"{tmp_path}/out.json"]
     done = completed(run_code, WITHOUT_UNIX.format(arguments=arguments))
     assert done.returncode == 0, done.stderr
