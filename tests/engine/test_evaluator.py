@@ -269,7 +269,7 @@ def test_an_evaluator_inside_a_loss_gives_the_plain_result():
         for batch in map(texts, range(3)):
             wanted = F.mse_loss(pooled(model, batch), pooled(plain_teacher, batch))
             assert engine.backward(batch).loss == pytest.approx(wanted.item(), rel=1e-5)
-    assert "an engine" in str(evaluator.schedule)
+    assert evaluator.schedule.computed < 1
 
 
 def test_the_function_runs_once_for_each_batch_and_gets_the_callers_own_batch(capsys):

@@ -65,12 +65,12 @@ def test_a_budget_measures_again_on_another_processor(monkeypatch):
         with wavelet.Wavelet(model, torch.optim.SGD(model.parameters(), lr=0.01), next_token, budget="1x") as engine:
             if state is not None:
                 engine.load_state_dict(state)
-                return engine.state_dict()["in_place"]["budget"]["footprints"]
+                return engine.state_dict()["in_place"]["budget"]["measurements"]["footprints"]
             engine.step(texts())
             return engine.state_dict()
 
     state = run(WITHOUT_BF16)
-    assert run(WITHOUT_BF16, state) == state["in_place"]["budget"]["footprints"] != {}
+    assert run(WITHOUT_BF16, state) == state["in_place"]["budget"]["measurements"]["footprints"] != {}
     assert run(WITH_AMX, state) == {}
 
 

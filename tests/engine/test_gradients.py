@@ -119,7 +119,7 @@ class ByItself(Sometimes):
 def test_55248_and_22049_in_the_microbatches_of_the_default_rule(large_models, case):
     model, data = ByItself() if case == "unused" else Shared(case == "reentrant"), batches(6, size=12)
     expected = oracle.train(copy.deepcopy(model), momentum, loss, data, rule="synchronous", waves=1, accumulate=2)
-    with wavelet.Wavelet(model, momentum(model.parameters()), loss, accumulate=2) as engine:
+    with wavelet.Wavelet(model, momentum(model.parameters()), loss, accumulate=2, microbatches="auto") as engine:
         for batch in data:
             engine.step(batch)
             assert engine.schedule.microbatches > 1, engine.schedule

@@ -63,6 +63,27 @@ def test_outputs_have_the_plain_values_at_the_padding_also_after_the_update():
     torch.testing.assert_close(step.outputs["logits"], logits(Text(), texts()))
 
 
+def test_a_resumed_run_has_the_same_bits_although_replays_pause_the_skipping():
+    def loss(model, batch):
+        return next_token(model, batch) + logits(model, batch).square().mean()
+
+    def train(seeds, state=None):
+        model, shares = Text(), []
+        with wavelet.Wavelet(model, sgd(model), loss) as engine:
+            if state is not None:
+                engine.load_state_dict(state)
+            for seed in seeds:
+                engine.step(texts(seed))
+                shares.append(engine.schedule.computed)
+            return engine.state_dict(), trained_weights(model), shares
+
+    _, wanted, shares = train(range(8))
+    _, found, later_shares = train(range(4, 8), train(range(4))[0])
+    assert later_shares == shares[4:] == [1] * 4
+    assert shares[0] > 1
+    assert_same(found, wanted)
+
+
 def test_an_open_engine_optimizes_its_model_outside_the_loss():
     model = Text()
     with wavelet.Wavelet(model, None, classify):

@@ -99,7 +99,7 @@ def spoiling(*numbers):
 
     def spoilt(model, batch):
         value = loss(model, batch)
-        if not model.training:
+        if not all(module.training for module in model.modules()):  # as BatchNorm is not in the check
             return value
         calls.append(None)
         return value * float("inf") if len(calls) - 1 in numbers else value

@@ -60,7 +60,7 @@ def test_a_run(rule, waves):
 @pytest.mark.parametrize("waves", [2, 3])
 def test_a_run_under_the_default_rule(large_models, waves):
     torch.set_num_threads(waves)
-    assert len({run(seed, norm=False, waves=waves, overlaps=True) for seed in range(3)}) == 1
+    assert len({run(seed, norm=False, waves=waves, microbatches="auto", overlaps=True) for seed in range(3)}) == 1
 
 
 @pytest.mark.ci_cases("*plain*")

@@ -95,5 +95,5 @@ def test_an_output_that_was_zero_at_the_check_is_not_guessed_to_be_a_sum_or_a_me
     model, rarest = Text(), int(texts()["classes"].min())
     with splitting(model, loss, **options) as engine:
         for limit in (0, rarest + 1, WORDS):  # noqa: B007
-            step, plain = assert_plain(engine, model, loss, texts(), path={"split skipping", "split trimmed"})
+            step, plain = assert_plain(engine, model, loss, texts(), path={"split", "split skipping", "split trimmed"})
             assert float(step.outputs["hits"]) == pytest.approx(float(plain["hits"]))

@@ -141,10 +141,6 @@ def random_batches(inner, seed):
             yield engine.schedule.microbatches
 
 
-def each_sample(model, batch):
-    return classify(model, batch, reduction="none")
-
-
 class Fused(torch.autograd.Function):
     @staticmethod
     def forward(context, scores, classes):
@@ -178,7 +174,6 @@ ADDS_UP = {
         classify(model, batch) + 1e-4 * sum(each.square().sum() for each in model.parameters())
     ),
     "a root of the parameters": lambda model, batch: classify(model, batch) + model.words.weight.norm(),
-    "a mean over selected samples": lambda model, batch: each_sample(model, batch)[batch["classes"] > 3].mean(),
     "stacked terms": lambda model, batch: two_means(model, batch).sum(),
     "a vector of weights": lambda model, batch: (two_means(model, batch) * torch.tensor([1.0, 0.3])).sum(),
     "a learned vector of weights": lambda model, batch: two_means(model, batch) @ model.unused.bias.exp(),

@@ -134,10 +134,14 @@ def assert_plain(engine, model, loss, batch, tolerance=1e-5, *, path):
 
     Returns its step and the plain result.
     """
+    from wavelet.tape.scopes import leave_alone, on_this_thread  # tests/compat imports this file under old releases
+
     step = engine.backward(batch)
-    found, result = gradients(model), loss(model, batch)
-    value = result["loss"] if isinstance(result, dict) else result
-    value.backward()
+    found = gradients(model)
+    with on_this_thread(leave_alone):  # the open engine would optimize the reference too
+        result = loss(model, batch)
+        value = result["loss"] if isinstance(result, dict) else result
+        value.backward()
     assert_close(found, gradients(model), tolerance)
     assert abs(step.loss - value.item()) <= tolerance * abs(value.item())
     assert path_of(engine.schedule) in ({path} if isinstance(path, str) else path), engine.schedule

@@ -1,20 +1,17 @@
 """Timing changes no bit, and an error in any microbatch loses that batch alone."""
 
-import copy
 import io
 import threading
 from functools import partial
-from unittest import mock
 
 import pytest
 import torch
 
 import wavelet
-from tests.support import models
 from tests.support.logs import Log
 from tests.support.models import assert_same, trained_weights
-from tests.support.texts import Text, assert_close, assert_plain, gradients, next_token, texts
-from tests.support.timing import Delays
+from tests.support.texts import Text, next_token, texts
+from tests.support.timing import Delays, unnoticed
 from tests.support.torch_versions import needs_second_wave
 
 pytestmark = pytest.mark.usefixtures("large_models")
@@ -26,15 +23,15 @@ def sleeping(model, seed):
     def hook(module, inputs, output):
         delays()
         if output.requires_grad:
-            output.register_hook(delays)
+            output.register_hook(unnoticed(delays))
 
     for module in model.modules():
         module.register_forward_hook(hook)
     return model
 
 
-def failing(engines, where, at, error, whole=False):
-    """A loss that raises in the forward or the backward of the microbatch with this number, and then if ``whole``."""
+def failing(engines, where, at, error):
+    """A loss that raises in the forward or the backward of the microbatch with this number."""
     calls = Log()
 
     def fail(*_):
@@ -42,10 +39,11 @@ def failing(engines, where, at, error, whole=False):
 
     def loss(model, batch):
         calls.extend([None] * (not engines[0].checking))
-        is_repeated = whole and len(calls) > at >= 0 and len(batch["ids"]) == 12
-        if engines[0].checking or not (len(calls) == at + 1 or is_repeated):
+        if engines[0].checking or len(calls) != at + 1:
             return next_token(model, batch)
-        hook = fail if where == "forward" else lambda module, inputs, _: inputs[0].register_hook(fail) and None
+        hook = (
+            fail if where == "forward" else lambda module, inputs, _: inputs[0].register_hook(unnoticed(fail)) and None
+        )
         # The input of attention's output layer is never deferred, so it can have a hook.
         with model.layers[-1].out.register_forward_hook(hook):
             return next_token(model, batch)
@@ -54,10 +52,9 @@ def failing(engines, where, at, error, whole=False):
 
 
 CASES = {
-    "tick-tock": (partial(Text, dropout=0.2), next_token, {}),
-    "three waves": (partial(Text, dropout=0.2), next_token, {"waves": 3}),
+    "tick-tock": (partial(Text, dropout=0.2), next_token, {"microbatches": "auto"}),
+    "three waves": (partial(Text, dropout=0.2), next_token, {"waves": 3, "microbatches": "auto"}),
     "budget": (partial(Text, dropout=0.2), next_token, {"budget": "1.2x"}),
-    "split backward": (models.conv, models.loss, {}),
 }
 
 
@@ -65,7 +62,7 @@ CASES = {
 @pytest.mark.parametrize("case", CASES)
 def test_random_sleeps_and_a_resume_change_no_bit(case):
     make, loss, options = CASES[case]
-    data = models.batches(6, image=True) if make is models.conv else [texts(seed) for seed in range(6)]
+    data = [texts(seed) for seed in range(6)]
     torch.set_num_threads(options.get("waves", 2))
 
     def train(seed, batches, state=None):
@@ -90,10 +87,10 @@ def test_random_sleeps_and_a_resume_change_no_bit(case):
 def test_an_error_reaches_the_caller_and_loses_nothing_else(where, microbatch):
     found = []
     for at in (-1, 4 + microbatch):
-        model, engines, error = Text(dropout=0.2), [], KeyError("mine")
+        model, engines, error = Text(), [], KeyError("mine")
         optimizer = torch.optim.Adam(model.parameters())
         with wavelet.Wavelet(
-            model, optimizer, failing(engines, where, at, error, whole=True), microbatches=4, accumulate=2
+            model, optimizer, failing(engines, where, at, error), microbatches=4, accumulate=2
         ) as engine:
             engines.append(engine)
             engine.step(texts(0))
@@ -111,7 +108,7 @@ def test_an_error_reaches_the_caller_and_loses_nothing_else(where, microbatch):
 @needs_second_wave
 @pytest.mark.parametrize(("all_threads", "wanted"), [(True, [2, 1, 1, 1]), (False, [1, 1, 1, 1])])
 def test_a_forward_runs_on_the_callers_thread_beside_the_backward_before_it(all_threads, wanted):
-    seen, meeting = [], threading.Barrier(2)
+    seen, meeting = [], threading.Barrier(2, timeout=60)
 
     def meet(*_):
         meeting.wait()
@@ -121,7 +118,7 @@ def test_a_forward_runs_on_the_callers_thread_beside_the_backward_before_it(all_
         if not engine.checking:
             seen.append((threading.current_thread(), torch.get_num_threads()))
             if len(seen) == 1:
-                value.register_hook(meet)
+                value.register_hook(unnoticed(meet))
             elif len(seen) == 2:
                 meet()
         return value
@@ -147,31 +144,6 @@ def test_refused_options(options, message):
     with pytest.raises(ValueError, match=message):
         with wavelet.Wavelet(model, torch.optim.SGD(model.parameters()), next_token, **options) as engine:
             engine.backward(texts())
-
-
-@needs_second_wave
-@pytest.mark.parametrize(("reentrant", "is_split"), [(None, True), (False, False), (True, False)])
-def test_without_padding_a_batch_is_split_only_if_it_gets_a_second_wave(monkeypatch, reentrant, is_split):
-    monkeypatch.setattr("wavelet.batch.cost.Cost.overhead", lambda *_, **__: 20.0)
-    model = Text(reentrant=reentrant)
-    with wavelet.Wavelet(model, None, next_token) as engine:
-        assert_plain(engine, model, next_token, texts(padding="none"), path="split" if is_split else "whole")
-    assert (engine.schedule.microbatches > 1) == is_split
-
-
-@needs_second_wave
-def test_a_split_backward_resizes_no_team_of_threads():
-    torch.set_num_threads(4)
-    model = models.conv()
-    model[3].p = 0.0
-    plain = copy.deepcopy(model)
-    with wavelet.Wavelet(model, None, models.loss) as engine:
-        for batch in models.batches(3, image=True):
-            with mock.patch("torch.set_num_threads", wraps=torch.set_num_threads) as resize:
-                engine.backward(batch)
-            models.loss(plain, batch).backward()
-    assert (engine.schedule.name, resize.call_count) == ("split backward", 0)
-    assert_close(gradients(model), gradients(plain))
 
 
 @needs_second_wave

@@ -48,7 +48,9 @@ class Mask(NamedTuple):
         dtype = self._integer_dtype()
         raw_bits = numpy.random.SFC64(self.seed).random_raw(count * dtype.itemsize // _WORD_BYTES + 1)
         _, num_dropped = self._levels()
-        return torch.from_numpy(raw_bits.view(dtype)[:count] >= num_dropped).view(torch.uint8).view(tuple(shape))
+        is_kept = torch.from_numpy(raw_bits.view(dtype)[:count] >= num_dropped)
+        # A backward that reads NumPy's memory may not overlap the next forward.
+        return is_kept.view(torch.uint8).view(tuple(shape)).clone()
 
     @property
     def gain(self) -> float:

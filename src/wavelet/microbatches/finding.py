@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 
 from wavelet.batch.cost import Cost, elements_of
 from wavelet.batch.padding import Side, find_sides, needed_widths, sample_lengths, trim
@@ -24,7 +24,7 @@ from wavelet.microbatches.independence import (
 )
 from wavelet.microbatches.merging import MergeRules, are_ambiguous, learn_merge_rules
 from wavelet.microbatches.microbatch import Microbatch, Result
-from wavelet.microbatches.weighting import count, disagreement
+from wavelet.microbatches.weighting import count, disagreement, num_empty_counts
 
 MAX_CHECKS = 4
 """A check is repeated if its samples have left a question open, such as one about padding. Three more tries suffice."""
@@ -91,7 +91,7 @@ class LossCheck:
         """Return what is known after this check. It can only narrow what an earlier one has allowed."""
         sides = find_sides(self.rows.batch, self.padding_ids) if self.rows.is_aligned else []
         lengths = sample_lengths(self.rows, sides).sum(1)
-        few = self.rows.subset(samples_to_check(lengths, self.max_samples, self._most_telling(known.weightings)))
+        few = self.rows.subset(samples_to_check(lengths, self.max_samples, self._most_telling(lengths, known)))
         whole = self._microbatch(few, list(range(few.size)), ())
         known = replace(known, num_checks=known.num_checks + 1)
         may_trim = self.trims and known.untrimmed in ("", NO_PADDING_SEEN)
@@ -135,12 +135,16 @@ class LossCheck:
         except CannotSplit:
             return known.outputs
 
-    def _most_telling(self, weightings: Sequence[str]) -> list[int]:
-        """Return the sample about which the weightings that an earlier check has left disagree most."""
-        if len(weightings) < 2:
-            return []
+    def _most_telling(self, lengths: Tensor, known: Finding) -> list[int]:
+        """Return the sample to run alone, and the one about which the remaining weightings disagree most.
+
+        The first is short, so that it has padding. It must have targets, or the other part would stand for the whole.
+        """
         samples = [self._microbatch(self.rows, [index], ()) for index in range(self.rows.size)]
-        return [int(disagreement(samples, weightings).argmax())]
+        alone = min(lengths.argsort(stable=True).tolist(), key=lambda index: num_empty_counts(samples[index]))
+        if len(known.weightings) < 2:
+            return [alone]
+        return [alone, int(disagreement(samples, known.weightings).argmax())]
 
     def _ways(self, few: Rows, sides: list[Side], min_rows: int) -> Iterator[tuple[list[Side], list[list[int]]]]:
         """Yield the sides to trim and the samples of each part, with the most useful way first."""

@@ -92,10 +92,10 @@ class _Trial(NamedTuple):
 
 
 def samples_to_check(lengths: Tensor, count: int = NUM_SAMPLES, preferred: Sequence[int] = ()) -> list[int]:
-    """Return the indexes of at most ``count`` samples of different ``lengths``: the shortest, then ``preferred``."""
+    """Return the indexes of at most ``count`` samples of different ``lengths``: ``preferred`` or the shortest first."""
     order = lengths.argsort(stable=True).tolist()
     shortest, *others = [order[round(quantile * (len(order) - 1))] for quantile in _QUANTILES]
-    return list(dict.fromkeys([shortest, *preferred, *others, *order]))[:count]
+    return list(dict.fromkeys([*(preferred or [shortest]), *others, *order]))[:count]
 
 
 def compare(

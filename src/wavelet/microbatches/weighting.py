@@ -25,6 +25,7 @@ from wavelet.microbatches.microbatch import Microbatch, Result
 SUM = "sum"
 """The weighting of a summed loss, under which every microbatch has the share 1."""
 
+_AFTER_FIRST_COLUMN = " after the first column"
 _MAX_FLOAT_DIMS = 2
 """Weights and masks have a value for each sample or token. Larger tensors are features, and slow to count."""
 _MAX_INTEGER_DIMS = 3
@@ -56,7 +57,7 @@ def count(batch: Any, samples: int, padding_ids: Sequence[int]) -> dict[str, flo
         for weighting, entries in summands.items():
             counts[weighting] = float(entries.sum())
             if entries.ndim == 2:
-                counts[f"{weighting} after the first column"] = float(entries[:, 1:].sum())
+                counts[weighting + _AFTER_FIRST_COLUMN] = float(entries[:, 1:].sum())
     return counts
 
 
@@ -66,6 +67,11 @@ def _is_countable(tensor: Tensor) -> bool:
         return False
     max_dims = _MAX_FLOAT_DIMS if tensor.is_floating_point() else _MAX_INTEGER_DIMS
     return 1 <= tensor.dim() <= max_dims
+
+
+def num_empty_counts(microbatch: Microbatch) -> int:
+    """Return how many kinds of tokens a microbatch lacks altogether, as a text without any label lacks one."""
+    return sum(name.endswith(_AFTER_FIRST_COLUMN) and not number for name, number in microbatch.counts.items())
 
 
 def known_shares(microbatches: Sequence[Microbatch]) -> dict[str, list[float]]:

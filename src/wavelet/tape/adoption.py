@@ -36,6 +36,11 @@ class Adopter:
         adopted = self._adopted[module]
         return None if adopted is None else Claim(adopted[0], savings, adopted[1])
 
+    def state_of(self, module: nn.Module) -> ModelState | None:
+        """Return the state of a module that has been adopted."""
+        adopted = self._adopted.get(module)
+        return adopted and adopted[0]
+
     def _adopt(self, model: nn.Module) -> None:
         weights = list(model.parameters())
         if not weights:  # such as a loss, a metric or a transform

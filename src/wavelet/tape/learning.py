@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable
-from typing import NamedTuple
+from collections.abc import Hashable, Sequence
+from typing import Any, NamedTuple
 
-from torch import Tensor, nn
+from torch import Size, Tensor, nn
 
 _FIRST_PAUSE, _GROWTH, _LONGEST_PAUSE = 8, 4, 2048
 """In forwards. A loss that always reads its padding then causes four replays in its first 100 steps."""
@@ -51,6 +51,27 @@ class Experience:
             length = min(_LONGEST_PAUSE, max(_FIRST_PAUSE, _GROWTH * last.length))
         start = self.num_forwards if length else forward_number + 1  # a kept output is replayed many forwards later
         self._pauses[layer] = _Pause(start + length, length)
+
+    def state_dict(self, weights: Sequence[Tensor]) -> dict[str, Any]:
+        """Return the hints as plain values. A layer is stored as the index of its weight, or else as its shape."""
+        layers = [*self.needing_all_rows, *self._pauses]
+        stored: dict[Hashable, Any] = {layer: tuple(layer) for layer in layers if isinstance(layer, Size)}
+        stored |= {id(weight): index for index, weight in enumerate(weights)}
+        return {
+            "num_forwards": self.num_forwards,
+            "needing_all_rows": [stored[layer] for layer in stored if layer in self.needing_all_rows],
+            "pauses": [(stored[layer], *pause) for layer, pause in self._pauses.items() if layer in stored],
+        }
+
+    def load_state_dict(self, state: dict[str, Any], weights: Sequence[Tensor]) -> None:
+        """Restore what `state_dict` returned."""
+
+        def layer(stored: int | Sequence[int]) -> Hashable:
+            return id(weights[stored]) if isinstance(stored, int) else Size(stored)
+
+        self.num_forwards = state["num_forwards"]
+        self.needing_all_rows = set(map(layer, state["needing_all_rows"]))
+        self._pauses = {layer(stored): _Pause(*pause) for stored, *pause in state["pauses"]}
 
 
 def layer_of(weight: Tensor) -> Hashable:

@@ -47,7 +47,7 @@ def test_one_that_asks_for_it_trains_as_in_the_plain_loop(kind, large_models):
             optimizer.step(lambda batch=batch: next_token(plain, batch).backward())
             assert engine.step(batch).loss == pytest.approx(loss.item())
     assert_close(list(model.parameters()), list(plain.parameters()))
-    assert path_of(engine.schedule) == "split skipping"
+    assert path_of(engine.schedule) == "whole skipping"
 
 
 @pytest.mark.parametrize(("kind", "accumulate"), [(NotAsking, 1), (SharpnessAware, 2)])

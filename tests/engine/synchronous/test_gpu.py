@@ -28,7 +28,7 @@ TOLERANCES = {"float32": 1e-5, "bfloat16": 3e-2}
 @on_cuda
 def test_padding_is_skipped_with_two_more_waits_and_no_more_memory(family, precision):
     (model, plain), dtype = pair(family), DTYPES[precision]
-    with as_large_model(), wavelet.Wavelet(model, None, loss, autocast=dtype) as engine:
+    with as_large_model(), wavelet.Wavelet(model, None, loss, skip=True, autocast=dtype) as engine:
         for seed, device in enumerate((CUDA, CUDA, torch.device("cpu"))):
             batch = move(batch_of(family, seed), device)
             found, wanted = counted(engine.backward, batch), counted(plain_backward, plain, batch, dtype)
@@ -48,13 +48,13 @@ def test_a_loss_that_seeds_its_dropout_gets_the_plain_loops_masks():
         return classify(model, batch)
 
     model, batch = Text(dropout=0.3).to(CUDA), move(texts(), CUDA)
-    with as_large_model(), wavelet.Wavelet(model, None, seeded) as engine:
+    with as_large_model(), wavelet.Wavelet(model, None, seeded, skip=True, fast_dropout=False) as engine:
         assert_plain(engine, model, seeded, batch, path="whole skipping")
     assert engine.schedule.computed < 0.9, engine.schedule
 
 
 @on_cuda
-def test_a_model_that_would_not_gain_runs_the_plain_loop_and_says_so():
+def test_by_default_it_runs_the_plain_loop_and_says_so():
     config = transformers.BertConfig(vocab_size=50, hidden_size=384, intermediate_size=1536, num_hidden_layers=2)
     model, batch = transformers.BertForSequenceClassification(config).to(CUDA), move(batch_of("bert", 0, 32), CUDA)
     with wavelet.Wavelet(model, None, loss) as engine:
@@ -63,7 +63,7 @@ def test_a_model_that_would_not_gain_runs_the_plain_loop_and_says_so():
         found = counted(engine.backward, batch)
     model.zero_grad()
     wanted = counted(plain_backward, model, batch)
-    assert "skipping is predicted to gain nothing on a GPU" in engine.schedule.reason, engine.schedule
+    assert "not on the CPU" in engine.schedule.reason, engine.schedule
     assert_few_waits(found, wanted, 0)
     assert found.operations == wanted.operations
     assert found.launches == wanted.launches + 2, "the loss and the buffers are copied"
@@ -85,7 +85,10 @@ def test_steps_give_the_plain_weights_and_a_state_that_the_plain_loop_resumes_wi
         their_scaler.update()
         optimizer.zero_grad()
 
-    with as_large_model(), wavelet.Wavelet(model, ours, loss, grad_scaler=scaler, clip_grad_norm=0.5) as engine:
+    with (
+        as_large_model(),
+        wavelet.Wavelet(model, ours, loss, skip=True, grad_scaler=scaler, clip_grad_norm=0.5) as engine,
+    ):
         for seed in range(3):
             batch = move(batch_of("llama", seed), CUDA)
             found, wanted = counted(engine.step, batch), counted(plain_step, plain, theirs, batch)
@@ -103,7 +106,7 @@ def test_steps_give_the_plain_weights_and_a_state_that_the_plain_loop_resumes_wi
 @on_cuda
 def test_the_scale_of_a_backward_stays_on_the_gpu():
     (model, plain), scaler = pair("bert"), torch.amp.GradScaler("cuda")
-    with as_large_model(), wavelet.Wavelet(model, None, loss, grad_scaler=scaler) as engine:
+    with as_large_model(), wavelet.Wavelet(model, None, loss, skip=True, grad_scaler=scaler) as engine:
         for seed in range(2):
             batch = move(batch_of("bert", seed), CUDA)
             found = counted(engine.backward, batch, scale=torch.full((), 0.5, device=CUDA))
@@ -119,7 +122,7 @@ def test_the_scale_of_a_backward_stays_on_the_gpu():
 def test_the_trainer_logs_and_learns_the_same_with_two_more_waits(precision):
     rows = [{name: each[row] for name, each in batch_of("llama", 0, 64).items()} for row in range(64)]
 
-    def train(kind):
+    def train(kind, **options):
         class Counting(kind):
             def training_step(self, *given):
                 counts.append(counted(lambda: losses.append(super(Counting, self).training_step(*given))))
@@ -133,21 +136,15 @@ def test_the_trainer_logs_and_learns_the_same_with_two_more_waits(precision):
                 learning_rate=0.5, bf16=precision == "bfloat16", save_strategy="no", disable_tqdm=True,
                 dataloader_pin_memory=False,
             )  # fmt: skip
-            Counting(model, arguments, train_dataset=rows).train()
+            Counting(model, arguments, train_dataset=rows, **options).train()
         return counts[-1], losses, schedules[-1], list(model.parameters())
 
     with as_large_model():
-        wanted, found = train(transformers.Trainer), train(WaveletTrainer)
+        wanted, found = train(transformers.Trainer), train(WaveletTrainer, wavelet={"skip": True})
     assert found[2].computed < 1, found[2]
     assert_few_waits(found[0], wanted[0])
     assert_close(found[1], wanted[1], TOLERANCES[precision] / 5)
     assert_close(found[3], wanted[3], TOLERANCES[precision] / 5)
-
-
-def reading_padding(model, batch):
-    """It reads the padding of a batch only if that has an odd number of samples."""
-    tokens = model(batch["input_ids"], batch["attention_mask"]).last_hidden_state
-    return F.cross_entropy(tokens[:, 0], batch["labels"]) + tokens[..., 0].square().mean() * (len(tokens) == 15)
 
 
 @pytest.mark.parametrize("checkpoints", [False, True])
@@ -156,7 +153,7 @@ def test_dropout_acts_on_the_packed_tokens_and_a_recomputation_repeats_it(checkp
     def gradient(seed, checkpoints):
         model = model_of("bert", dropout=0.3)
         model.gradient_checkpointing_enable() if checkpoints else None
-        with as_large_model(), wavelet.Wavelet(model.train(), None, loss) as engine:
+        with as_large_model(), wavelet.Wavelet(model.train(), None, loss, skip=True) as engine:
             torch.manual_seed(seed)
             engine.backward(batch_of("bert", 0))
         assert (engine.schedule.computed < 1, engine.schedule.rewritten) == (True, ("fast dropout",)), engine.schedule
@@ -195,10 +192,9 @@ def test_a_16_bit_model_is_checked_once_and_each_microbatch_waits_once():
             batch = move(batch_of("llama", seed), CUDA)
             found, wanted = counted(engine.backward, batch), counted(plain_backward, plain, batch)
             assert_close(gradients(model), gradients(plain), 3e-2)
-    assert engine.runtime.chooser.splitter.num_checks == 1
+    assert engine.runtime.rehearsals.num_checks == 1
     assert (engine.schedule.microbatches, engine.schedule.trimmed) == (4, True)
-    # The model's own operators reach torch through `delegate`, which is in blame.py.
-    ours = [count for place, count in found.waits.items() if "site-packages" not in place and "blame.py" not in place]
+    ours = [count for place, count in found.waits.items() if "site-packages" not in place]
     assert sum(ours) <= 3 + 4, found.waits
     assert wanted.peak > found.peak
 
@@ -230,7 +226,7 @@ def test_a_budget_is_kept_and_splits_only_what_does_not_fit(function, schedule):
 @on_cuda
 def test_cuda_may_be_the_default_device():
     (model, plain), batch = pair("llama"), batch_of("llama", 0)
-    with as_large_model(), torch.device("cuda"), wavelet.Wavelet(model, None, loss) as engine:
+    with as_large_model(), torch.device("cuda"), wavelet.Wavelet(model, None, loss, skip=True) as engine:
         step = engine.backward(batch)
     assert step.loss == pytest.approx(float(plain_backward(plain, batch)))
     assert_close(gradients(model), gradients(plain))

@@ -33,7 +33,7 @@ def test_trimming_counts_as_saved_work(loss):
     schedule = schedule_of(loss, batch, microbatches=4, waves=1, skip=False)
     assert schedule.computed == 1
     saved = f"{padding_of(batch):.0%} less work on tokens"
-    assert str(schedule) == f"{saved} (4 microbatches, 1 wave)"
+    assert str(schedule) == f"{saved} (4 microbatches, 1 wave): skipping is turned off"
 
 
 @pytest.mark.parametrize(
@@ -77,7 +77,7 @@ def test_splitting_does_not_hide_any_of_the_saving():
 
 def test_trimming_counts_under_an_asynchronous_rule():
     batch = texts(padding="fixed")
-    assert 0 < schedule_of(next_token, batch, update="predicted", microbatches=2).saved <= padding_of(batch)
+    assert 0 < schedule_of(next_token, batch, update="predicted", microbatches=2, skip=False).saved <= padding_of(batch)
 
 
 def test_trimming_counts_inside_modules():
@@ -86,7 +86,8 @@ def test_trimming_counts_inside_modules():
         engine.step(batch)
     assert engine.schedule.name == "inside modules"
     assert engine.schedule.kept < 1
-    assert engine.schedule.saved == pytest.approx(padding_of(batch))
+    assert engine.schedule.saved == pytest.approx(1 - engine.schedule.kept)
+    assert engine.schedule.saved <= padding_of(batch)
 
 
 def test_a_zero_gradient_is_named_once():

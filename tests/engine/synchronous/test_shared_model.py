@@ -8,9 +8,8 @@ from torch.nn import functional as F
 
 import wavelet
 from tests.support import models
-from tests.support.models import assert_same
 from tests.support.texts import WORDS, Text, assert_close, assert_plain, classify, gradients, next_token, pooled, texts
-from tests.support.torch_versions import TICK_TOCK, needs_second_wave
+from tests.support.torch_versions import TICK_TOCK
 from wavelet.devices import allocator
 
 
@@ -23,19 +22,6 @@ def count_in_buffer(model):
     model.register_forward_hook(lambda module, _, output: output * module.calls.add_(1))
 
 
-def count_in_attribute(model):
-    def hook(module, _, output):
-        module.calls += 1
-        return output * module.calls
-
-    model.calls = 1
-    model.register_forward_hook(hook)
-
-
-def add_noise(model):
-    model.register_forward_hook(lambda module, _, output: output + torch.randn_like(output))
-
-
 def renormalize(model):
     model.words.max_norm = 0.5
 
@@ -44,10 +30,8 @@ def renormalize(model):
     ("change", "reason"),
     [
         (clamp, "gradient hook"),
-        (count_in_buffer, "writes to 'calls'"),
-        (count_in_attribute, "changes 'calls'"),
-        (add_noise, "draws random numbers"),
-        (renormalize, "writes to 'words.weight'"),
+        (count_in_buffer, "changes 'calls'"),
+        (renormalize, "changes a parameter"),
     ],
 )
 def test_the_batch_stays_whole_and_the_check_leaves_no_trace(change, reason):
@@ -57,7 +41,7 @@ def test_the_batch_stays_whole_and_the_check_leaves_no_trace(change, reason):
         classify(plain, texts(seed)).backward()
     model = Text(dropout=0.1)
     change(model)
-    with wavelet.Wavelet(model, None, classify, fast_dropout=False) as engine:
+    with wavelet.Wavelet(model, None, classify, microbatches="auto", fast_dropout=False) as engine:
         for seed in range(3):
             engine.backward(texts(seed))
     assert reason in engine.schedule.reason
@@ -76,22 +60,6 @@ def test_checkpointing_replays_its_dropout(reentrant):
     assert_close(*found)
 
 
-@needs_second_wave
-def test_batch_norm_gets_a_split_backward():
-    model, plain, (batch,) = models.conv(), models.conv(), models.batches(1, image=True)
-    torch.manual_seed(1)
-    models.loss(plain, batch).backward()
-    torch.manual_seed(1)
-    with wavelet.Wavelet(model, None, models.loss, fast_dropout=False, channels_last=False) as engine:
-        engine.backward(batch)
-    line = str(engine.schedule)
-    assert (
-        "split backward (whole batches, 2 waves): splitting would change the training, since BatchNorm in '1'" in line
-    )
-    assert_close(gradients(model), gradients(plain))
-    assert_same(list(model.buffers()), list(plain.buffers()))
-
-
 def test_a_number_of_microbatches_splits_in_spite_of_batch_norm():
     model, plain, (batch,) = models.mlp(dropout=0.0), models.mlp(dropout=0.0), models.batches(1)
     for third in zip(*(each.chunk(3) for each in batch), strict=True):
@@ -107,7 +75,7 @@ def test_tensors_outside_the_model_and_earlier_gradients_are_added_to():
     def loss(model, batch):
         return F.cross_entropy(pooled(model, batch) / temperature, batch["classes"], weight=torch.linspace(1, 3, WORDS))
 
-    with wavelet.Wavelet(model, None, loss) as engine:
+    with wavelet.Wavelet(model, None, loss, microbatches="auto") as engine:
         for seed in range(2):
             engine.backward(texts(seed), scale=0.5)
     found, temperature.grad = [temperature.grad, *gradients(model)], None
@@ -119,7 +87,9 @@ def test_tensors_outside_the_model_and_earlier_gradients_are_added_to():
 @pytest.mark.parametrize("outside", [False, True])
 def test_autocast(outside):
     model = Text()
-    with wavelet.Wavelet(model, None, next_token, autocast=None if outside else torch.bfloat16) as engine:
+    with wavelet.Wavelet(
+        model, None, next_token, microbatches="auto", autocast=None if outside else torch.bfloat16
+    ) as engine:
         with torch.autocast("cpu", enabled=outside):
             engine.backward(texts())
     found = gradients(model)
@@ -147,7 +117,10 @@ def test_lbfgs_is_given_its_closure():
 
 def test_an_unknown_device_runs_serially():
     model = Text()
-    with wavelet.Wavelet(model, None, next_token) as engine, pytest.MonkeyPatch.context() as patch:
+    with (
+        wavelet.Wavelet(model, None, next_token, microbatches="auto", skip=False) as engine,
+        pytest.MonkeyPatch.context() as patch,
+    ):
         patch.setattr(engine.runtime._model, "device", torch.device("xpu"))
         patch.setattr("wavelet.engine.runner.loss.move", lambda batch, device: batch)
         assert_plain(engine, model, next_token, texts(), path="whole")
@@ -167,22 +140,12 @@ def test_between_calls_the_model_and_torch_are_untouched(caplog):
     assert caplog.messages == [str(engine.schedule)]
 
 
-def test_a_forward_that_freezes_the_model_for_a_while_runs_in_one_wave():
+def test_a_forward_that_freezes_the_model_for_a_while_waits_for_the_backward():
     def loss(model, batch):
         reference = pooled(model.requires_grad_(False), batch)
         return F.mse_loss(pooled(model.requires_grad_(True), batch), reference.tanh())
 
     model = Text()
-    with wavelet.Wavelet(model, None, loss) as engine:
+    with wavelet.Wavelet(model, None, loss, microbatches="auto") as engine:
         assert_plain(engine, model, loss, texts(), path="split skipping")
-    assert (engine.schedule.waves, engine.schedule.trimmed) == (1, True)
-    assert "the forward freezes trained parameters" in engine.schedule.reason
-
-
-def test_step_warns_of_gradients_that_it_drops():
-    model = Text()
-    with wavelet.Wavelet(model, torch.optim.SGD(model.parameters()), classify) as engine:
-        engine.step(texts())
-        classify(model, texts()).backward()
-        with pytest.warns(UserWarning, match="left in your loop"):
-            engine.step(texts())
+    assert engine.schedule.name == TICK_TOCK

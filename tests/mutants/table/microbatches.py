@@ -136,8 +136,15 @@ MUTANTS = [
     Mutant(
         "check-telling-sample",
         FINDING,
-        "if len(weightings) < 2:",
+        "if len(known.weightings) < 2:",
         "if True:",
+        f"{GRADIENT}::test_a_single_sample_that_sets_two_weightings_apart_is_checked",
+    ),
+    Mutant(
+        "check-sample-with-targets",
+        FINDING,
+        "num_empty_counts(samples[index])",
+        "0",
         f"{GRADIENT}::test_a_single_sample_that_sets_two_weightings_apart_is_checked",
     ),
     Mutant(

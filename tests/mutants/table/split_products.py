@@ -23,6 +23,8 @@ def dropping(name, line, test):
     return Mutant(f"amx-drops-{name}", SOURCE, line, replacement, test)
 
 
+PRECISION = "tests/tape/kernels/test_split_products.py::test_convolutions_do_not_follow_the_precision_of_products"
+
 MUTANTS = [
     dropping("left-2-right-0", "add_with_left(tiles, left, 2);", FORWARD_ERROR),
     dropping("left-1-right-1", "add_with_right(tiles, right, 1);  // left 1 x right 1", FORWARD_ERROR),
@@ -65,13 +67,13 @@ MUTANTS = [
         "devices/convolutional/algorithms.py",
         'return processor.current().rounding_of_float32("matmul") is not None',
         "return False",
-        "tests/tape/kernels/test_split_products.py::test_convolutions_do_not_follow_the_precision_of_products[1x1-without tiles]",
+        f"{PRECISION}[1x1-without tiles]",
     ),
     Mutant(
         "amx-refused-convolutions-follow-the-precision",
         "devices/convolutional/algorithms.py",
         "if _torch_rounds_products():",
         "if False:",
-        "tests/tape/kernels/test_split_products.py::test_convolutions_do_not_follow_the_precision_of_products[3x3-refused weight]",
+        f"{PRECISION}[3x3-refused weight]",
     ),
 ]

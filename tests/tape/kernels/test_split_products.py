@@ -93,7 +93,7 @@ def test_forwards_have_six_products_also_if_recomputed_and_backwards_three(calls
 
 @pytest.mark.parametrize("make", [Text, mostly_frozen], ids=["trained", "frozen"])
 def test_a_head_in_chunks_has_three_products_for_its_gradient(calls, make, monkeypatch):
-    monkeypatch.setattr(cross_entropy, "MIN_CLASSES", 1)
+    monkeypatch.setattr("wavelet.tape.rules.losses.MIN_CLASSES", 1)
     monkeypatch.setattr(cross_entropy, "CHUNK", 8)
     model = make()
     with wavelet.Wavelet(model, None, each_token) as engine:
@@ -104,7 +104,7 @@ def test_a_head_in_chunks_has_three_products_for_its_gradient(calls, make, monke
 
 
 def test_a_frozen_head_leaves_it_off_with_the_option(calls, monkeypatch):
-    monkeypatch.setattr(cross_entropy, "MIN_CLASSES", 1)
+    monkeypatch.setattr("wavelet.tape.rules.losses.MIN_CLASSES", 1)
     monkeypatch.setattr(cross_entropy, "CHUNK", 8)
     model = mostly_frozen()
     with wavelet.Wavelet(model, None, each_token, fast_products=False) as engine:

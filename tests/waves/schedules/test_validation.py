@@ -1,13 +1,9 @@
 """Every builder's schedules are valid, and each rule of the validator refuses a schedule that breaks it."""
 
 import pytest
-import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-import wavelet
-from tests.support.texts import Text, next_token, texts
-from wavelet.engine.runner.scheduler import Scheduler
 from wavelet.waves import schedules
 from wavelet.waves.schedules import Action, Schedule, validate
 
@@ -15,7 +11,6 @@ from wavelet.waves.schedules import Action, Schedule, validate
 @given(st.integers(1, 9), st.integers(1, 8), st.integers(2, 4), st.data())
 def test_the_builders_keep_the_rules(microbatches, threads, waves, data):
     validate(schedules.serial(microbatches, threads), bounded=True)
-    validate(schedules.split_backward(threads), bounded=True)
     for tail in ("shared", "alone", "unchanged"):
         validate(schedules.tick_tock(microbatches + 1, threads, waves, tail), bounded=True)
     joined = data.draw(st.integers(1, microbatches))
@@ -65,13 +60,3 @@ def test_a_budget_allows_one_microbatch_for_each_wave():
         validate(Schedule("eager", 3, 2, tuple(actions)), bounded=True)
     actions[4] = forward(2, after=(0,))
     validate(Schedule("patient", 3, 2, tuple(actions)), bounded=True)
-
-
-@pytest.mark.parametrize("options", [{}, {"budget": "1GiB"}])
-def test_the_engine_refuses_a_schedule_that_would_lose_a_microbatch(options, large_models, monkeypatch):
-    monkeypatch.setattr(Scheduler, "schedule", lambda *_, **__: schedules.serial(3, torch.get_num_threads()))
-    model = Text()
-    with wavelet.Wavelet(model, None, next_token, microbatches=4, **options) as engine:
-        with pytest.raises(ValueError, match="is for 3 microbatches, not 4"):
-            engine.backward(texts())
-    assert all(parameter.grad is None for parameter in model.parameters())

@@ -39,7 +39,10 @@ def lazy_clone(tensor: Tensor) -> Tensor | None:
         is_shared_with_processes = tensor.is_cpu and storage.is_shared()
         if not storage.resizable() or is_shared_with_processes or num_other_users(tensor):
             return None
-    return tensor._lazy_clone()
+    try:
+        return tensor._lazy_clone()
+    except RuntimeError:  # torch cannot share the memory of an allocator that keeps a context beside each pointer
+        return None
 
 
 def end_sharing(tensor: Tensor) -> None:

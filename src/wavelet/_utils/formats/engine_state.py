@@ -1,8 +1,9 @@
 """Upgrades the ``state_dict`` of an engine that an earlier release has saved.
 
 Version 3 gave whole batches to the waves, and version 4 divides them. Versions 5 to 9 differ only in their *verdicts*,
-the stored results of checks and audits, which version 10 drops. It has the findings of the check of independence and a
-budget's measurements in "in_place". The key "kept" holds the update rule's state, such as accumulated gradients.
+the stored results of checks and audits, which version 10 drops. Its "in_place" has the findings of the check of
+independence, a budget's measurements and the tape's hints. The key "kept" holds the update rule's state, such as
+accumulated gradients.
 """
 
 from __future__ import annotations
@@ -78,4 +79,4 @@ def _without_verdicts(old: dict[str, Any]) -> dict[str, Any]:
     budget = (old.get("in_place") or {}).get("budget")
     budget = budget and {"bytes": budget["bytes"], "used": budget["used"], "measurements": None}
     state = {key: value for key, value in old.items() if key != "verdicts"}
-    return state | {"version": VERSION, "in_place": {"findings": {}, "budget": budget}}
+    return state | {"version": VERSION, "in_place": {"findings": {}, "budget": budget, "hints": []}}

@@ -120,14 +120,17 @@ class Runners:
             runner.close()
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the runners' findings, which decide how later batches run."""
+        """Return the runners' findings and hints, which decide how later batches run."""
         findings = self._runners[0].chooser.state_dict() if self._runners else {}
-        return {"in_place": {"findings": findings, "budget": None}}
+        hints = [runner.fast_path.state_dict() for runner in self._runners]
+        return {"in_place": {"findings": findings, "budget": None, "hints": hints}}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the runners' findings."""
+        """Restore what `state_dict` returned."""
         if self._runners:
             self._runners[0].chooser.load_state_dict(state["in_place"]["findings"])
+        for runner, hints in zip(self._runners, state["in_place"]["hints"], strict=False):
+            runner.fast_path.load_state_dict(hints)
 
     def _against(self, context: BatchContext) -> str:
         """Return why the batch is not offered to the runner, or an empty string."""

@@ -36,6 +36,7 @@ from wavelet.engine.common.state import check_state, common_state, load_common, 
 from wavelet.engine.common.step import Step
 from wavelet.engine.optimizers import HyperParameters
 from wavelet.exchange import Alone, Share
+from wavelet.tape.scopes import ModelScope, leave_alone
 from wavelet.waves.memory import NewPath
 from wavelet.waves.memory.plan import Plan
 from wavelet.waves.progress_events import Event
@@ -74,6 +75,7 @@ class ReplicaRuntime(Runtime):
         self._user_state = self._lifecycle.user_state = UserState(model, optimizer, self._lifecycle.show_newest)
         if isinstance(waves, int):
             self._decide(waves)
+        self._scope = ModelScope(model, leave_alone)  # the launcher would draw other dropout masks between the steps
 
     def step(self, batch: Any) -> Step:
         """Run the forward of each part of ``batch``, submit its backward and update to a wave, and return.
@@ -288,6 +290,7 @@ class ReplicaRuntime(Runtime):
 
     def close(self) -> None:
         """Flush, end all threads and give ``model`` and ``optimizer`` back. Closing twice is allowed."""
+        self._scope.close()
         if self._is_undecided() and self.options.exchange is not None:
             self._decide()  # other ranks may have had a batch
         if self.waves and not self._lifecycle.closed:
@@ -323,6 +326,7 @@ class ReplicaRuntime(Runtime):
         )
 
     def abandon(self, error: BaseException | None) -> None:
+        self._scope.close()
         self._lifecycle.end(error)
 
     def check(self) -> None:

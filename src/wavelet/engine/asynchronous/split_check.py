@@ -65,7 +65,9 @@ def check_parts(
     with suppress(CannotSplit), _copied(model, options, device) as replica:
         for layer in replica.model.modules():
             if isinstance(layer, BatchNorm) and layer.training:
-                layer.eval().register_forward_pre_hook(lambda _, inputs: ranks_of_normalized.add(inputs[0].dim()))
+                layer.eval()
+                if type(layer).forward is BatchNorm.forward:  # a subclass may reshape its input
+                    layer.register_forward_pre_hook(lambda _, inputs: ranks_of_normalized.add(inputs[0].dim()))
 
         def forward(batch: Any) -> tuple[Tensor, float | None, Mapping[str, Any]]:
             with autocasting(device.device, options.autocast):

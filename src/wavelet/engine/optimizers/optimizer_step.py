@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 
 from wavelet.engine.optimizers import members
 from wavelet.engine.optimizers.optional_closure import step_with_optional_closure
+from wavelet.tape.scopes import leave_alone, on_this_thread
 
 FUSED = (torch.optim.Adam, torch.optim.AdamW)
 """The exact optimizer types whose steps are fused.
@@ -63,7 +64,8 @@ def _gathered(norm: Any) -> Any:
 def step(optimizer: Optimizer, *, fused: bool, closure: Callable[[], Any] | None = None) -> None:
     """Step each optimizer. ``closure`` recomputes the gradient, and is passed to an optimizer that asks for it."""
     for member in members(optimizer):
-        with fusing(member) if fused else nullcontext():
+        unfused = on_this_thread(leave_alone) if type(member) in FUSED else nullcontext()  # or the launcher would fuse
+        with fusing(member) if fused else unfused:
             step_with_optional_closure(member, closure)
 
 

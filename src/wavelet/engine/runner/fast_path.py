@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager
 from functools import partial
+from typing import Any
 
 import torch
 from torch import nn
@@ -26,6 +27,7 @@ class FastPath:
     def __init__(self, model: Model, options: Options) -> None:
         # The ranks of a tensor-parallel model must call the same operators, whatever padding each of them finds.
         self.switches = None if options.compile or model.is_tensor_parallel else options.tuning.switches
+        self._model = model
         self._adopters: dict[Switches, Adopter] = {}
         self._savings = Savings()
         self._of_evaluations = Savings()
@@ -46,6 +48,29 @@ class FastPath:
         assert self.switches is not None
         savings = self._savings if torch.is_grad_enabled() else self._of_evaluations
         return self._adopter(self.switches).claim(savings, module, marked)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the tape's hints, which decide how results round, for each outermost module that has been called."""
+        outermost: dict[ModelState | None, str] = {}
+        if self.switches in self._adopters:
+            for name, module in self._model.module.named_modules():
+                outermost.setdefault(self._adopters[self.switches].state_of(module), name)
+        weights = self._model.parameters
+        return {
+            name: [hints.state_dict(weights) for hints in (state.training, state.evaluation)]
+            for state, name in outermost.items()
+            if state is not None
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore what `state_dict` returned."""
+        if self.switches is None:
+            return
+        self._adopters[self.switches] = adopter = Adopter(self.switches)
+        for name, module in self._model.module.named_modules():
+            if name in state and (claim := adopter.claim(self._savings, module, None)) is not None:
+                for hints, stored in zip((claim.model.training, claim.model.evaluation), state[name], strict=True):
+                    hints.load_state_dict(stored, self._model.parameters)
 
     def close(self) -> None:
         """Restore torch, as soon as no lazy tensor is left."""

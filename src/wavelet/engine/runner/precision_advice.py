@@ -31,9 +31,10 @@ class PrecisionAdvice:
         self._options = options
         self._is_given = False
 
-    def give(self) -> None:
-        """Advise before a batch on a CPU, if its forward is in 16 bits."""
-        if self._is_given or not (self._model.has_16_bit_weights or is_autocast(self._model, self._options)):
+    def give(self, *, has_seen_16_bits: bool = False) -> None:
+        """Advise about a batch on a CPU, if its forward is in 16 bits. An autocast inside the loss shows only later."""
+        is_16_bits = has_seen_16_bits or self._model.has_16_bit_weights or is_autocast(self._model, self._options)
+        if self._is_given or not is_16_bits:
             return
         cpu = processor.current()
         if cpu.lacks_bf16_units:

@@ -134,12 +134,14 @@ class Runner:
     def state_dict(self) -> dict[str, Any]:
         """Return what forwards have left in the model, and what decides how later batches are split."""
         decisions = {"findings": self.chooser.state_dict(), "budget": self.planner and self.planner.state_dict()}
-        return {**self.counters.state_dict(), "in_place": decisions}
+        return {**self.counters.state_dict(), "in_place": decisions | {"hints": [self.fast_path.state_dict()]}}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore what `state_dict` returned."""
         self.counters.load_state_dict(state)
         self.chooser.load_state_dict(state["in_place"]["findings"])
+        for hints in state["in_place"]["hints"]:
+            self.fast_path.load_state_dict(hints)
         if self.planner is not None and state["in_place"]["budget"]:
             self.planner.load_state_dict(state["in_place"]["budget"])
 
@@ -151,5 +153,7 @@ class Runner:
             BatchGradient(self.model, self.options, choice, request, peers) as gradient,
         ):
             obstacle = self.executor.run(choice.schedule, gradient)
+        if savings.kernels["widened products"]:
+            self._advice.give(has_seen_16_bits=True)
         self.report(BatchOutcome.of(choice, savings, obstacle))
         return gradient.shares

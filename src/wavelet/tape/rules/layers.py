@@ -79,9 +79,9 @@ def _layer(
         return None
     if (part := input_of_layer(call, input, layer := layer_of(weight))) is None:
         return None
+    call.hold(weight)  # before autograd saves a view of it, which would count as another user of its memory
     count = call.count_layer(layer, input.shape[:-1].numel(), weight.numel())
     step = LinearStep(count, transposes=transposes)
-    call.hold(weight)  # before autograd saves a view of it, which would count as another user of its memory
     rows = call.rows(step, part.rows, weight, bias, waits=count.waits, role=step)
     return part.with_rows(rows, CONTIGUOUS if input.dim() == 2 or transposes else call.strides_of_copy())
 

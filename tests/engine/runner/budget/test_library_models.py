@@ -68,7 +68,7 @@ def test_key_value_caches_are_written_once(name, loss, microbatches, reason):
 
 def test_a_whole_loss_that_continues_from_a_cache_keeps_it():
     def loss(model, batch):
-        return continued(model, batch).sqrt()
+        return (30 * continued(model, batch)).sin()
 
     model, batch = language_model("Llama"), texts(0, 16, longest=32, padding="none")
     with wavelet.Wavelet(model, None, loss, budget="7MiB") as engine:

@@ -1,7 +1,6 @@
 """Budgets on two ranks: the model-parallel schedule over FSDP2, and losses that call the other ranks."""
 
 import gc
-import warnings
 
 import pytest
 import torch
@@ -30,8 +29,6 @@ def made(how):
     if "GPT-2" not in how:
         model = Text(width=32, depth=8)
         del model.unused
-        if "couples" in how:
-            model.layers[2].out.forward = lambda x, own=model.layers[2].out.forward: own(coupled(model, x))
         return model, model.layers, negatives if "negatives" in how else next_token
     torch.manual_seed(0)
     rates = dict.fromkeys(("resid_pdrop", "embd_pdrop", "attn_pdrop"), 0)
@@ -42,25 +39,14 @@ def made(how):
     return model, model.transformer.h, of_gpt2
 
 
-def coupled(model, x):
-    return x - x.mean(0) if getattr(model, "couples", False) else x
-
-
 def batch_of(rank, step, how):
     return texts(10 * step + rank, 4 if (rank, how) == (1, "one rank fits") else 48, longest=30)
-
-
-def backward(model, how, rank, step, loss):
-    model.couples = (rank, step) == (1, STEPS - 1)
-    return loss(batch_of(rank, step, how))
 
 
 def over_fsdp(rank, size, how):
     """Returns the gradient, the peak and the collectives of the last step, for FSDP2 alone and under half its peak."""
     schedule_as_large()
     model, units, loss = made(how)
-    if "couples" in how:
-        warnings.filterwarnings("ignore", "microbatches inside .* passed an earlier check", wavelet.ScheduleWarning)
     for each in (*units, model):
         fully_shard(each)
     if "our collectives" in how:
@@ -73,12 +59,11 @@ def over_fsdp(rank, size, how):
         allocator.reset_peak()
         before = allocator.pool_stats().allocated
         for step in range(STEPS - 1):
-            backward(model, how, rank, step, function)
+            function(batch_of(rank, step, how))
         with torch.profiler.profile() as profile:
-            if "couples" not in how:
-                function(batch_of(rank, 0, how))
+            function(batch_of(rank, 0, how))
         peak = allocator.pool_stats().peak - before
-        backward(model, how, rank, STEPS - 1, function)
+        function(batch_of(rank, STEPS - 1, how))
         events = profile.profiler.kineto_results.events()  # profile.events() would take longer than the steps
         names = [each.name() for each in events if each.name().startswith("c10d::")]
         found = [each.grad.full_tensor() for each in model.parameters()]
@@ -87,14 +72,12 @@ def over_fsdp(rank, size, how):
 
     alone = measured(lambda batch: loss(model, batch).backward())
     dist.all_reduce(most := torch.tensor(alone[1]), dist.ReduceOp.MAX)
-    with wavelet.Wavelet(model, None, loss, budget=int(most) // 2, skip="unskipped" not in how) as engine:
+    with wavelet.Wavelet(model, None, loss, budget=int(most) // 2) as engine:
         return alone, measured(engine.backward), int(most) // 2, engine.schedule
 
 
-@pytest.mark.ci_cases("GPT-2, unskipped", "one rank couples")
-@pytest.mark.parametrize(
-    "how", ["GPT-2", "GPT-2, unskipped", "negatives", "our collectives", "one rank fits", "one rank couples"]
-)
+@pytest.mark.ci_cases("GPT-2", "one rank fits")
+@pytest.mark.parametrize("how", ["GPT-2", "negatives", "our collectives", "one rank fits"])
 def test_sharded_models_fit_half_the_memory_and_gather_no_more_often(how):
     if allocator.find_compiler() is None:
         pytest.skip("the pool, which counts the bytes, cannot be built here")
@@ -104,8 +87,7 @@ def test_sharded_models_fit_half_the_memory_and_gather_no_more_often(how):
         assert own_traffic == traffic
         assert peak <= budget
         assert schedule.name == ("serial" if (rank, how) == (1, "one rank fits") else "model parallel")
-        assert (schedule.computed < 1) == ("unskipped" not in how) or "couples" in how, schedule.reason
-    assert any(traffic) or "couples" in how
+    assert any(traffic)
 
 
 def too_small(rank, size):

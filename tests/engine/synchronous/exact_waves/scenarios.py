@@ -114,10 +114,6 @@ class Audited(Skipping):
     def options(self):
         return {"audit": 1 + self.rank}
 
-    def verify(self, schedules):
-        super().verify(schedules)
-        assert schedules[-1].audit.batch > 1
-
 
 class ComparedWeights(WithoutOptimizations):
     def options(self):

@@ -20,7 +20,6 @@ from tests.emulated_cuda.worker import skip_without_emulation
 from tests.exchange import ranks
 from tests.support.logs import Log
 from tests.support.models import assert_same
-from tests.support.texts import classify, logits
 from tests.support.torch_versions import fully_shard
 from wavelet._utils._torch.patches import PATCHES
 from wavelet.devices import allocator
@@ -127,37 +126,6 @@ def wrap_in_ddp(rank, size):
 
 def test_a_model_in_ddp_is_updated_within_the_call():
     ranks.run(wrap_in_ddp, 2)
-
-
-class FailsInTheAudit(Usual, is_compared=False):
-    """Samples with more padding than the batch's get another term, for which the audit's trial on them is refused."""
-
-    def batch(self, step):
-        return super().batch(0)
-
-    def loss(self, model, batch):
-        is_wider = batch["ids"].size(1) > self.width
-        return classify(model, batch) + (logits(model, batch).square().mean() if is_wider else 0)
-
-
-def fail_in_audits(rank, size):
-    scenario = FailsInTheAudit(rank)
-    scenario.width = scenario.batch(0)["ids"].size(1)
-    gc.disable()
-    try:
-        with scenario.engine(audit=1) as engine:
-            train(scenario, engine, [0])
-            for step in range(1, 3):
-                num_failed = engine.runtime.runner.auditor.num_failed_runs
-                train(scenario, engine, [step])
-                assert engine.runtime.runner.auditor.num_failed_runs > num_failed
-                assert is_withheld(scenario.weights[4]), engine.schedule.explain()
-    finally:
-        gc.enable()
-
-
-def test_a_trial_that_fails_in_an_audit_does_not_stop_the_overlap():
-    ranks.run(fail_in_audits, 2)
 
 
 def compile_and_trace(rank, size):

@@ -10,6 +10,8 @@ import wavelet
 from tests.support.texts import assert_close, gradients
 
 PLAIN_KERNELS = {"fast_dropout": False, "channels_last": False}
+OVERLAPPING = PLAIN_KERNELS | {"microbatches": 1}
+"""A convolutional network overlaps its batches only if they are asked to stay whole."""
 CLASSES = 5
 
 
@@ -66,7 +68,7 @@ def compare(model, make_loss, updates, **options):
     Each side gets a loss function of its own from ``make_loss``. Returns the schedules of each update.
     """
     reference, plain_loss, schedules = copy.deepcopy(model), make_loss(), []
-    with wavelet.Wavelet(model, None, make_loss(), **PLAIN_KERNELS | options) as engine:
+    with wavelet.Wavelet(model, None, make_loss(), **OVERLAPPING | options) as engine:
         of_steps = schedules_of_steps(engine)
         for number, batches in enumerate(updates):
             torch.manual_seed(number)

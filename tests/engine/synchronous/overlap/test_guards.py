@@ -12,12 +12,11 @@ from torch.utils.checkpoint import checkpoint
 
 import wavelet
 from tests.support.texts import assert_close, gradients
-from wavelet.engine.synchronous.overlap.batches import OverlappedBatches
 from wavelet.waves.backward import Backward
 from wavelet.waves.overlap import valley
 from wavelet.waves.turns import Turns
 
-from .cases import PLAIN_KERNELS, assert_same_buffers, classify, cnn, compare, images, overlaps, update_of
+from .cases import OVERLAPPING, assert_same_buffers, classify, cnn, compare, images, overlaps, update_of
 
 UPDATES = [update_of(number) for number in range(3)]
 
@@ -272,31 +271,15 @@ def test_batches_that_bring_a_graph_of_their_own():
     def overlapped(model, batches):
         with wavelet.Wavelet(model, None, classify, microbatches=1) as engine:
             engine.backward_many(batches)
-        assert "computed with gradients before the call" in engine.schedule.reason
+        assert engine.schedule.batches == 3
 
     wanted = gradient(lambda model, batches: [classify(model, batch).backward() for batch in batches])
     assert_close(gradient(overlapped), wanted)
 
 
-@pytest.fixture
-def _late_backwards(monkeypatch):
-    """The first forward's backward is held back until the second forward has ended, so a race has one outcome."""
-    run = OverlappedBatches.run
-
-    def run_backwards_last(self, schedule):
-        if schedule.waves > 1:
-            actions = (action._replace(wave=None) for action in schedule.actions if action.kind != "weights")
-            actions = tuple(sorted(actions, key=lambda action: action.kind != "forward"))
-            schedule = wavelet.Schedule("late backwards", schedule.microbatches, 1, actions)
-        run(self, schedule)
-
-    monkeypatch.setattr(OverlappedBatches, "run", run_backwards_last)
-    monkeypatch.setattr("wavelet.waves.overlap.valley.MARGIN", 10)
-
-
 @pytest.mark.parametrize("error", [ValueError, KeyboardInterrupt])
 def test_an_error_in_a_forward(error):
-    """An exception leaves the batches before it counted, and an interrupt undoes those that it overlaps."""
+    """The batches before it count, and the buffers keep what its forward has done."""
 
     def loss(model, batch):
         value = classify(model, batch)
@@ -306,13 +289,16 @@ def test_an_error_in_a_forward(error):
 
     model = cnn()
     reference = copy.deepcopy(model)
-    with wavelet.Wavelet(model, None, loss, **PLAIN_KERNELS) as engine:
+    with wavelet.Wavelet(model, None, loss, **OVERLAPPING) as engine:
         engine.backward_many(UPDATES[0])
         with pytest.raises(error, match="bad batch"):
             engine.backward_many([*UPDATES[1][:2], images(0, size=3), UPDATES[1][3]])
         engine.backward_many(UPDATES[2])
         assert engine.schedule.batches > 1
-    for batch in (*UPDATES[0], *UPDATES[1][: 2 * (error is ValueError)], *UPDATES[2]):
+    for batch in (*UPDATES[0], *UPDATES[1][:2]):
+        classify(reference, batch).backward()
+    classify(reference, images(0, size=3))
+    for batch in UPDATES[2]:
         classify(reference, batch).backward()
     assert_close(gradients(model), gradients(reference))
     assert_same_buffers(model, reference)

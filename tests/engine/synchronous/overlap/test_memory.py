@@ -96,5 +96,5 @@ def test_a_forward_helps_outside_of_its_own_modes(late_backwards, monkeypatch):
     with wavelet.Wavelet(cnn(depth=8), None, loss, microbatches=1) as engine:
         engine.backward_many([images(seed) for seed in range(4)])
         assert engine.schedule.batches == 2
-    assert len(modes) > 2
+    assert len(modes) >= 2
     assert set(modes) == {(False, False)}

@@ -9,7 +9,7 @@ import wavelet
 from tests.exchange.ranks import run
 from tests.support.texts import assert_close, schedule_as_large
 
-from .cases import PLAIN_KERNELS, assert_same_buffers, classify, cnn, contrast, update_of
+from .cases import OVERLAPPING, assert_same_buffers, classify, cnn, contrast, schedules_of_steps, update_of
 
 pytestmark = pytest.mark.distributed
 UPDATES = 3
@@ -32,7 +32,8 @@ def train(rank, loss, way):
         return model, []
 
     trained = DistributedDataParallel(model, broadcast_buffers=False) if way == "DDP" else model
-    with wavelet.Wavelet(trained, optimizer, loss, accumulate=4 if way == "step" else 1, **PLAIN_KERNELS) as engine:
+    with wavelet.Wavelet(trained, optimizer, loss, accumulate=4 if way == "step" else 1, **OVERLAPPING) as engine:
+        schedules = schedules_of_steps(engine)
         for batches in updates:
             if way == "step":
                 steps = engine.step_many(batches)
@@ -40,7 +41,7 @@ def train(rank, loss, way):
                 steps = engine.backward_many(batches, scale=1 / len(batches))
                 optimizer.step()
                 optimizer.zero_grad()
-    return model, [step.schedule.batches for step in steps]
+    return model, [schedules[step.number].batches for step in steps]
 
 
 def statistics_of_ranks(model):
@@ -85,4 +86,4 @@ def reduce_in_the_loss(rank, size):
 
 
 def test_a_collective_in_the_loss_runs_once():
-    assert run(reduce_in_the_loss, 2) == [[1] * 4] * 2
+    assert run(reduce_in_the_loss, 2) == [[3, 3, 3, 1]] * 2

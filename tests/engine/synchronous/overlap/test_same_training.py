@@ -12,7 +12,18 @@ from tests.support.logs import Log
 from tests.support.texts import Text, assert_close, gradients, next_token, texts
 from wavelet.batch import cost
 
-from .cases import PLAIN_KERNELS, assert_same_buffers, classify, cnn, compare, contrast, images, overlaps, update_of
+from .cases import (
+    OVERLAPPING,
+    assert_same_buffers,
+    classify,
+    cnn,
+    compare,
+    contrast,
+    images,
+    overlaps,
+    schedules_of_steps,
+    update_of,
+)
 
 UPDATES = [update_of(number) for number in range(3)]
 
@@ -21,9 +32,7 @@ UPDATES = [update_of(number) for number in range(3)]
 def test_batch_norm_and_dropout(loss):
     schedules = compare(cnn(dropout=0.3), lambda: loss, UPDATES)
     assert overlaps(schedules) == [[1, 1, 2, 2], [4] * 4, [4] * 4]
-    line = str(schedules[-1][-1])
-    assert "tick-tock over 4 batches (whole batches, 2 waves): splitting would change the training, since" in line
-    assert "since BatchNorm" in line
+    assert "tick-tock over 4 batches (whole batches, 2 waves)" in str(schedules[-1][-1])
 
 
 @pytest.mark.parametrize("frozen", [False, True])
@@ -34,7 +43,7 @@ def test_with_skipping_and_tied_embeddings(frozen):
     updates = [update_of(number, 3, texts) for number in range(3)]
     schedules = compare(model, lambda: next_token, updates, microbatches=1, skip=True)
     assert overlaps(schedules)[1:] == [[3] * 3] * 2
-    assert all(schedule.computed < 1 and schedule.audit for schedule in schedules[-1])
+    assert all(schedule.computed < 1 for schedule in schedules[-1])
 
 
 def test_a_gradient_penalty():
@@ -55,17 +64,18 @@ def test_steps_weigh_clip_and_update_as_single_steps_do():
     batches = [images(seed, size=4 + seed % 3) for seed in range(13)]
     assert any(weighted(cnn(), batch)["weight"] == 0 for batch in batches[4:])
     results = []
-    for options in ({"waves": 1}, PLAIN_KERNELS):
+    for options in ({"waves": 1}, OVERLAPPING):
         model = cnn()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
         scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
         settings = {"accumulate": 5, "clip_grad_norm": 0.1, "scheduler": scheduler}
         with wavelet.Wavelet(model, optimizer, weighted, **settings, **options) as engine:
+            schedules = schedules_of_steps(engine)
             steps = [engine.step(batches[0]), *engine.step_many(batches[1:7]), *engine.step_many(iter(batches[7:]))]
-        results.append((model, steps))
-    (reference, wanted), (model, found) = results
-    assert [step.schedule.batches for step in wanted] == [1] * 13
-    assert [step.schedule.batches for step in found] == [1, 1, 3, 3, 3, 2, 2, 3, 3, 3, 3, 3, 3]
+        results.append((model, steps, [schedule.batches for schedule in schedules.values()]))
+    (reference, wanted, alone), (model, found, together) = results
+    assert alone == [1] * 13
+    assert together == [1, 1, 3, 3, 3, 2, 2, 3, 3, 3, 3, 3, 3]
     assert [step.number for step in found] == list(range(13))
     norms = [[step.grad_norm or 0.0 for step in steps] for steps in (found, wanted)]
     assert norms[0] == pytest.approx(norms[1], rel=1e-4)
@@ -94,7 +104,7 @@ def test_earlier_gradients_outputs_and_tensors_outside_the_model():
         return logits
 
     def overlapped(model, loss):
-        with wavelet.Wavelet(model, None, loss, **PLAIN_KERNELS) as engine:
+        with wavelet.Wavelet(model, None, loss, **OVERLAPPING) as engine:
             steps = [step for batches in UPDATES for step in engine.backward_many(batches, scale=[1, 2, 3, 4])]
             assert engine.schedule.batches == 4
         return [step.outputs["logits"] for step in steps]
@@ -109,7 +119,7 @@ def test_an_ordinary_batch_calls_the_loss_once():
         log.append(int(batch["classes"].sum()))
         return classify(model, batch)
 
-    with wavelet.Wavelet(cnn(), None, logged) as engine:
+    with wavelet.Wavelet(cnn(), None, logged, microbatches=1) as engine:
         engine.backward_many(UPDATES[0])
         log.clear()
         engine.backward_many(UPDATES[1])
@@ -120,7 +130,9 @@ def test_an_ordinary_batch_calls_the_loss_once():
 def test_a_resumed_run_has_the_same_bits():
     def make():
         model = cnn(dropout=0.3)
-        return model, wavelet.Wavelet(model, torch.optim.Adam(model.parameters()), classify, accumulate=4)
+        return model, wavelet.Wavelet(
+            model, torch.optim.Adam(model.parameters()), classify, accumulate=4, microbatches=1
+        )
 
     model, engine = make()
     with engine:
@@ -130,13 +142,14 @@ def test_a_resumed_run_has_the_same_bits():
     resumed, engine = make()
     with engine:
         engine.load_state_dict(state)
-        assert [step.schedule.batches for step in engine.step_many(UPDATES[2])] == [4] * 4
+        engine.step_many(UPDATES[2])
+        assert engine.schedule.batches == 4
     assert all(map(torch.equal, model.state_dict().values(), resumed.state_dict().values()))
 
 
-def test_batches_of_another_kind_end_the_overlap():
+def test_batches_of_another_kind_overlap_too():
     mixed = [*UPDATES[1][:2], *(batch | {"unused": torch.zeros(6)} for batch in UPDATES[2][:3])]
-    assert overlaps(compare(cnn(), lambda: classify, [UPDATES[0], mixed]))[-1] == [2, 2, 1, 2, 2]
+    assert overlaps(compare(cnn(), lambda: classify, [UPDATES[0], mixed]))[-1] == [5] * 5
 
 
 @pytest.mark.parametrize(
@@ -144,7 +157,6 @@ def test_batches_of_another_kind_end_the_overlap():
     [
         ({"waves": 1}, "only one wave"),
         ({"budget": "1GiB"}, "a budget plans"),
-        ({"audit": 1}, "audit=1 compares"),
     ],
 )
 def test_options_that_run_batches_one_by_one(options, reason):
@@ -155,11 +167,11 @@ def test_options_that_run_batches_one_by_one(options, reason):
 
 def test_a_small_model_does_not_overlap():
     with mock.patch.object(cost, "MIN_WORK", 1.5e6):
-        schedules = compare(cnn(), lambda: classify, UPDATES[:2])
+        schedules = compare(cnn(), lambda: classify, UPDATES[:2], microbatches=None)
     assert "batches do not overlap because they are too small" in schedules[-1][-1].reason
 
 
-@pytest.mark.parametrize(("options", "overlap"), [({}, 1), ({"microbatches": 1}, 4)])
+@pytest.mark.parametrize(("options", "overlap"), [({"microbatches": None}, 1), ({"microbatches": 1}, 4)])
 def test_a_large_convolutional_network_overlaps_only_on_request(options, overlap):
     with mock.patch.object(cost, "MIN_WORK", 10):
         schedules = compare(cnn(), lambda: classify, UPDATES[:2], **options)

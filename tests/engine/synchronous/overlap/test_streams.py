@@ -97,7 +97,7 @@ def test_the_bench_reports_what_each_stream_reserves(machine, monkeypatch):
 
     def step_bytes(streams):
         model, batches = nn.Sequential(*(nn.Linear(16, 16) for _ in range(12))), [torch.randn(1024, 16)] * 4
-        options = {"microbatches": 1, "audit": None, "streams": streams}
+        options = {"microbatches": 1, "streams": streams}
         with wavelet.Wavelet(model, None, lambda model, batch: model(batch).mean(), **options) as engine:
             system = measuring.PaperSystem(lambda: engine.backward_many(batches), 1, model, engine)
             return measuring.measure({streams: system}, torch.device("cuda"), 1)[streams]["step_bytes"]
@@ -114,7 +114,7 @@ def test_without_the_option_a_gpu_has_one_stream(machine):
 @on_cuda
 def test_two_streams_with_skipping_under_autocast():
     model, reference = on_gpu.pair("bert")
-    options = {"streams": "separate", "autocast": torch.bfloat16}
+    options = {"streams": "separate", "skip": True, "autocast": torch.bfloat16}
     with wavelet.testing.as_large_model(), wavelet.Wavelet(model, None, on_gpu.loss, **options) as engine:
         for number in range(2):
             batches = [on_gpu.batch_of("bert", 3 * number + index) for index in range(3)]

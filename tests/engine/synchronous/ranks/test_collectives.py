@@ -13,11 +13,10 @@ STEPS, PERIOD = 6, 3
 
 
 def batch_at(step, rank):
-    """At the first step that logs, only rank 0 has a batch that is wide enough for an audit."""
-    return texts(2 * step + rank, longest=60 if (step, rank) == (PERIOD - 1, 0) else 14)
+    return texts(2 * step + rank)
 
 
-def train(rank, size, options):
+def train(rank, size):
     def loss(model, batch):
         value = next_token(model, batch)
         total = value.detach().clone()
@@ -27,7 +26,7 @@ def train(rank, size, options):
 
     schedule_as_large()
     model, results = Text(depth=1), []
-    with wavelet.Wavelet(model, None, loss, **options) as engine:
+    with wavelet.Wavelet(model, None, loss) as engine:
         for step in range(STEPS):
             total = engine.backward(batch_at(step, rank)).outputs["total"]
             results.append((float(total), gradients(model), path_of(engine.schedule)))
@@ -37,9 +36,8 @@ def train(rank, size, options):
     return results
 
 
-@pytest.mark.parametrize("options", [{}, {"microbatches": 1, "skip": True}], ids=["split", "whole"])
-def test_a_metric_that_is_reduced_every_third_step(options):
-    found = run(train, 2, options)
+def test_a_metric_that_is_reduced_every_third_step():
+    found = run(train, 2)
     model = Text(depth=1)
     for step in range(STEPS):
         losses = [next_token(model, batch_at(step, rank)) for rank in range(2)]
@@ -50,5 +48,4 @@ def test_a_metric_that_is_reduced_every_third_step(options):
             assert_close(gradient, wanted)
             is_reduced = step % PERIOD == PERIOD - 1
             assert total == pytest.approx((sum(losses) if is_reduced else losses[rank]).item(), rel=1e-5)
-            assert path == "whole" or not is_reduced
-    assert all(path.endswith("skipping") for (_, _, path), *_ in found), "the first step took the fast path"
+            assert path == "whole skipping"

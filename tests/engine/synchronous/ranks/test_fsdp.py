@@ -11,7 +11,7 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 import wavelet
 from tests.exchange.ranks import run, run_all
 from tests.support.models import assert_same
-from tests.support.texts import WORDS, Text, assert_close, joined, next_token, pooled, schedule_as_large, texts
+from tests.support.texts import Text, assert_close, joined, next_token, schedule_as_large, texts
 from tests.support.torch_versions import needs_second_wave
 
 pytestmark = pytest.mark.distributed
@@ -46,8 +46,8 @@ def train(rank, size, how):
     model = sharded(how)
     if how == "cast":
         warnings.filterwarnings("ignore", "microbatches=3 was asked for", wavelet.ScheduleWarning)
-    count = {"given": 2 + rank, "checkpointed": 2, "cast": 3}.get(how)
-    options = {"microbatches": count, "skip": None if how in ("skipping", "given") else False}
+    count = {"given": 2 + rank, "checkpointed": 2, "cast": 3, "whole": None}.get(how, "auto")
+    options = {"microbatches": count}
     with wavelet.Wavelet(model, torch.optim.SGD(model.parameters(), lr=0.3), next_token, **options) as engine:
         for step in range(STEPS):
             with torch.no_grad():  # an evaluation in between goes through FSDP as usual
@@ -64,7 +64,7 @@ def test_ranks_train_as_one_process_and_weights_travel_once():
     """There are three groups of weights. A whole batch gathers the two layers again for its backward."""
     once = True, [3, 3]
     cases = {"auto": once, "given": once, "odd batch": once, "checkpointed": once, "no targets": once}
-    cases |= {"skipping": (True, [5, 3]), "large": (False, [5, 3]), "cast": (False, [3, 9])}
+    cases |= {"whole": (False, [5, 3]), "large": (False, [5, 3]), "cast": (False, [3, 9])}
     for how, ranks in zip(cases, run_all(train, 2, [(each,) for each in cases]), strict=True):
         plain = model_for(how)
         optimizer = torch.optim.SGD(plain.parameters(), lr=0.3)
@@ -81,7 +81,9 @@ def resume(rank, size):
     found, state = [], None
     for first in (0, 3):
         model = sharded("dropout")
-        with wavelet.Wavelet(model, torch.optim.AdamW(model.parameters()), next_token, accumulate=2) as engine:
+        with wavelet.Wavelet(
+            model, torch.optim.AdamW(model.parameters()), next_token, accumulate=2, microbatches=2
+        ) as engine:
             if first:
                 engine.load_state_dict(state)
             for step in range(first, 6):
@@ -95,32 +97,3 @@ def resume(rank, size):
 def test_a_resumed_run_has_the_same_bits():
     for whole, resumed in run(resume, 2):
         assert_same(whole, resumed)
-
-
-class TwoClasses(torch.nn.Module):
-    def __init__(self):
-        super().__init__()
-        self.text, self.head = Text(depth=1), torch.nn.Linear(WORDS, 2, bias=False)
-
-    def forward(self, batch):
-        return torch.nn.functional.cross_entropy(self.head(pooled(self.text, batch)), batch["classes"] % 2)
-
-
-def schedules_of_two_classes(rank, size):
-    schedule_as_large()
-    model = fully_shard(TwoClasses())
-    with wavelet.Wavelet(model, None, lambda model, batch: model(batch)) as engine:
-        engine.backward(texts(rank, 16))
-    return engine.schedule
-
-
-def reason_for_unsplit_batches_without_padding(rank, size):
-    with wavelet.Wavelet(sharded(""), None, lambda model, batch: next_token(model, batch).square()) as engine:
-        for step in range(2):  # the second batch tries to gather the weights
-            engine.backward(texts(10 * step + rank, 48, padding="none"))
-    return engine.schedule.reason
-
-
-def test_the_reason_against_skipping_is_given_once():
-    for reason in run(reason_for_unsplit_batches_without_padding, 2):
-        assert reason.count("all tokens are computed") == 1, reason

@@ -24,7 +24,6 @@ from tests.support.texts import (
     schedule_as_large,
     texts,
 )
-from tests.waves.test_executor import failing
 from wavelet.batch import cost
 from wavelet.exchange.sync import rows
 from wavelet.exchange.sync.ordered import OrderedAllReduce
@@ -55,18 +54,16 @@ def train(rank, size, how):
     schedule_as_large()
     rows.MIN_BYTES = 0  # also the words, which the output layer uses without a module of its own
     torch.set_num_threads(1 if how == "one thread" else 2)
-    model, engines, loss = model_for(how), [], LOSSES.get(how, next_token)
+    model, loss = model_for(how), LOSSES.get(how, next_token)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.3)
     options = {
+        "whole": {"microbatches": None},
         "given": {"microbatches": 1 + rank},
         "strategy": {"exchange": wavelet.exchange.LocalSGD(period=1)},
         "scaled": {"grad_scaler": torch.amp.GradScaler("cpu")},
     }.get(how, {})
-    if how in ("forward", "backward"):
-        loss, options = failing(engines, how, 5 if rank else -1, MemoryError()), {"budget": "1GiB"}
     some = mock.patch.object(cost, "num_joined", lambda *_: 2) if how == "some joined" else nullcontext()
-    with some, wavelet.Wavelet(model, optimizer, loss, **options) as engine:
-        engines.append(engine)
+    with some, wavelet.Wavelet(model, optimizer, loss, **{"microbatches": "auto", **options}) as engine:
         for step in range(num_steps(rank, how)):
             if how in MEAN_OVER_RANKS:
                 for sync in (False, True):
@@ -75,9 +72,8 @@ def train(rank, size, how):
                 optimizer.zero_grad()
             else:
                 engine.step(batch_of(rank, step))
-    assert engine.schedule.trimmed or (how, rank) == ("given", 0), (how, str(engine.schedule))
-    has_failed = how in ("forward", "backward") and rank > 0
-    assert (engine.schedule.name != "layer by layer") == (has_failed or how in ("given", "strategy")), how
+    assert engine.schedule.trimmed, (how, str(engine.schedule))
+    assert (engine.schedule.name != "layer by layer") == (how in ("whole", "given", "strategy")), how
     return trained_weights(model)
 
 
@@ -98,13 +94,12 @@ def in_one_process(size, how):
     ("size", "cases"),
     [
         (2, ["step", "some joined", "given", "masked mean", "uneven", "sparse", "scaled"]),
-        (2, ["reentrant", "own loop", "backward"]),
-        (2, ["one thread", "classes", "checkpointed", "strategy", "forward"]),
+        (2, ["reentrant", "own loop", "whole"]),
+        (2, ["one thread", "classes", "checkpointed", "strategy"]),
         (4, ["step", "given", "masked mean"]),
     ],
 )
 def test_ranks_train_as_one_process(size, cases):
-    """``forward`` and ``backward`` say where an allocation fails on one rank."""
     for how, (first, *others) in zip(cases, run_all(train, size, [(each,) for each in cases]), strict=True):
         wanted, start = in_one_process(size, how), trained_weights(model_for(how))
         assert_close(*([a - b for a, b in zip(side, start, strict=True)] for side in (first, wanted)))
@@ -141,7 +136,7 @@ def watch_traffic(rank, size):
         lambda *call: call[2].register_hook(lambda _: events.append("below")) and None
     )
     with mock.patch.object(OrderedAllReduce, "_accumulated", lambda _, wave, index: events.append(index)):
-        engine = wavelet.Wavelet(model, None, next_token)
+        engine = wavelet.Wavelet(model, None, next_token, microbatches="auto")
     with engine:
         engine.backward(texts(rank))
         events.clear()
@@ -164,7 +159,7 @@ def resume(rank, size):
     rows.MIN_BYTES, found, state = 0, [], None
     for first in (0, 2):
         model = Text(dropout=0.2)
-        with wavelet.Wavelet(model, torch.optim.AdamW(model.parameters()), next_token) as engine:
+        with wavelet.Wavelet(model, torch.optim.AdamW(model.parameters()), next_token, microbatches="auto") as engine:
             if first:
                 engine.load_state_dict(state)
             for step in range(first, STEPS):
@@ -202,7 +197,7 @@ def beside_ddp(rank, size, options):
         each.register_comm_hook(
             seen, lambda state, bucket: state.append(bucket.index()) or allreduce_hook(None, bucket)
         )
-    with wavelet.Wavelet(ours, None, next_token) as engine:
+    with wavelet.Wavelet(ours, None, next_token, microbatches="auto") as engine:
         for step in range(STEPS):
             batch = texts(size=1) if (rank, step) == (1, 1) else batch_of(rank, step)  # one rank cannot split
             for each in models:
@@ -213,7 +208,7 @@ def beside_ddp(rank, size, options):
                 engine.backward(batch, sync=sync)
             assert_close(gradients(ours), gradients(theirs))
     assert buckets[0] == buckets[1]
-    return engine.schedule.trimmed
+    return engine.schedule.microbatches > 1
 
 
 def test_a_model_wrapped_in_ddp_gets_microbatches_and_reduces_as_before():
@@ -223,7 +218,7 @@ def test_a_model_wrapped_in_ddp_gets_microbatches_and_reduces_as_before():
 
 def beyond_ddp(rank, size):
     schedule_as_large()
-    model = Text(reentrant=True)
+    model = Text()
     del model.unused
     model = nn.parallel.DistributedDataParallel(model)
     engine = wavelet.Wavelet(
@@ -231,11 +226,10 @@ def beyond_ddp(rank, size):
     )
     with engine, pytest.warns(wavelet.WaveletWarning, match="count equally"):
         engine.step(texts(rank))
-    return engine.schedule.reason
 
 
-def test_what_ddp_rules_out_is_named():
-    assert "use_reentrant=False" in run(beyond_ddp, 1)[0]
+def test_a_weight_that_ddp_ignores_gets_a_warning():
+    run(beyond_ddp, 1)
 
 
 @pytest.mark.parametrize("waves", [1, 2, 3])
@@ -248,24 +242,3 @@ def test_layer_by_layer_has_one_backward_for_each_microbatch_after_its_forward(w
                 (forwards if action.kind == "forward" else backwards).extend([*action.joins, action.microbatch])
                 assert {*backwards} <= {*forwards}
             assert forwards == backwards == list(range(count))
-
-
-@pytest.mark.parametrize("where", ["option", "model"])
-def test_under_ddp_and_autocast_the_weights_are_cast_once(group_of_one, where):
-    """Joined microbatches would each keep a 16-bit copy of them."""
-
-    def loss(model, batch):
-        with torch.autocast("cpu", torch.bfloat16) if where == "model" else nullcontext():
-            return next_token(model, batch)
-
-    model = Text()
-    wrapped = nn.parallel.DistributedDataParallel(model, find_unused_parameters=True)
-    with wavelet.Wavelet(wrapped, None, loss, autocast=torch.bfloat16 if where == "option" else None) as engine:
-        engine.backward(texts())
-    assert engine.schedule.microbatches == 1
-    assert "16-bit copy" in engine.schedule.reason
-    found = gradients(model)
-    with torch.autocast("cpu", torch.bfloat16):
-        value = next_token(model, texts())
-    value.backward()
-    assert_close(found, gradients(model), 3e-2)

@@ -27,7 +27,8 @@ def updated(monkeypatch):
     """The number of rows in each update that was not dense."""
     counts = []
     write_back = used_rows.UsedRowsOfTable._write_back
-    monkeypatch.setattr(used_rows, "MIN_ELEMENTS", 2**16)
+    for module in ("runner.model", "synchronous.update.updater"):
+        monkeypatch.setattr(f"wavelet.engine.{module}.LARGE_TABLE", 2**16)
     monkeypatch.setattr(
         used_rows.UsedRowsOfTable,
         "_write_back",
@@ -271,7 +272,7 @@ def test_a_backward_after_a_step_leaves_a_gradient_that_can_be_resized():
 
 
 def train_on_rank(rank, size):
-    used_rows.MIN_ELEMENTS = 2**16
+    wavelet.engine.runner.model.LARGE_TABLE = wavelet.engine.synchronous.update.updater.LARGE_TABLE = 2**16
     ours = Run().train(range(rank, 8, size))
     ours.engine.close()
     return ours.state()

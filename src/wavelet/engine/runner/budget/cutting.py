@@ -83,7 +83,16 @@ def fitting_for(
         min_rows = _MIN_ROWS_UNCHECKED
     blocks = [] if model.is_compiled() else recomputable(model.module)
     fitting = Fitting(
-        meter, footprint, blocks, select, min_rows, room, is_direct(model, split, switches), threads, switches
+        meter,
+        footprint,
+        blocks,
+        select,
+        rows.size,
+        min_rows,
+        room,
+        is_direct(model, split, switches),
+        threads,
+        switches,
     )
     lengths = sample_lengths(rows, sides).sum(1).tolist()
     groups = [_longest_first(microbatch.rows or list(range(rows.size)), lengths) for microbatch in split.microbatches]

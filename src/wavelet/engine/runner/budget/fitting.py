@@ -44,6 +44,7 @@ class Fitting:
         footprint: A function that returns the measurements so far for a given number of recomputed blocks.
         blocks: The modules that may be recomputed, in order of preference.
         select: A function that builds a microbatch from sample indices.
+        num_samples: The number of samples in the batch.
         min_rows: The fewest samples that a microbatch may have.
         room: The bytes available for activations.
         direct, threads, switches: The settings of the real run, which are passed to `Meter.measure`.
@@ -53,6 +54,7 @@ class Fitting:
     footprint: Callable[[int], Footprint]
     blocks: Sequence[nn.Module]
     select: Callable[[list[int]], Any]
+    num_samples: int
     min_rows: int
     room: float
     direct: bool

@@ -24,6 +24,9 @@ from wavelet.waves.memory.interlock import Chain, Interlock
 from wavelet.waves.progress_events import Event, Watcher, timed
 from wavelet.waves.turns import Turns
 
+_MEASURED_SHARE = 0.5
+"""The share of the room that a measurement's activations may take, which leaves the rest for its temporaries."""
+
 
 @dataclass
 class GatedBatch:
@@ -120,10 +123,18 @@ class Gating:
         """Measure a microbatch with the random numbers of its real forward, which may have chosen its path."""
         footprint = batch.fitting.footprint(batch.recomputed)
         num_paths = len(footprint.paths)
+        fitting, microbatch = batch.fitting, batch.split.microbatches[index]
+        samples = microbatch.rows or list(range(fitting.num_samples))
+        measured = microbatch.batch
         current = RandomState(self._device)
         as_in_forward.restore()
         try:
-            batch.fitting.measure_anew(batch.split.microbatches[index].batch, batch.recomputed)
+            # On the new path, the microbatch itself may be too large.
+            saved = fitting.meter.activation_bytes(measured, fitting.blocks[: batch.recomputed])
+            share = min(1.0, _MEASURED_SHARE * fitting.room / max(1, saved))
+            if (count := max(fitting.min_rows, int(share * len(samples)))) < len(samples):
+                measured = fitting.select(samples[:count])
+            fitting.measure_anew(measured, batch.recomputed)
         finally:
             current.restore()
         # The measurement took another path, so allow this one, or it would stop the batch again.

@@ -102,6 +102,7 @@ class OverlappedBatches(Work):
         self._gates = gates = Gates(self._valley, self._largest, self._threads_if_alone)
         peers.begin()
         forwarded = self._current.forward(0, turns, guard)
+        self._current.complete()  # the loss may have run a backward of its own, apart from the earlier gradients
         peers.after_forward()
         graph = forwarded.graph
         nodes = [] if graph is None or forwarded.obstacle else saved_by_nodes(graph, gates.first_node)

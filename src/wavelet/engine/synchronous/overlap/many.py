@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 from wavelet.devices import make_streams
+from wavelet.devices.cpu import Cpu
 from wavelet.engine.common.step import Step
 from wavelet.engine.runner.context import BatchContext
 from wavelet.engine.runner.describing import OVERLAP, BatchOutcome
@@ -73,7 +74,7 @@ class ManyBatches:
         """
         core, runner = self._core, self._runner
         runner.prepare(contexts[0])
-        if core.model.device.type == "cpu":
+        if isinstance(core.device, Cpu):
             schedule = runner.chooser.scheduler.tick_tock(len(contexts))
         else:  # the streams of a GPU overlap what one thread launches
             schedule = schedules.serial(len(contexts), torch.get_num_threads())
@@ -100,7 +101,7 @@ class ManyBatches:
     def _objection(self, context: BatchContext) -> str:
         """Return why batches like this one run one after another, or an empty string."""
         model, options = context.model, self._core.options
-        is_cpu = model.device.type == "cpu"
+        is_cpu = isinstance(self._core.device, Cpu)
         if self._core.waves == 1 or (is_cpu and torch.get_num_threads() == 1):
             return "there is only one wave or one thread"
         if not is_cpu and options.streams != "separate":
