@@ -100,6 +100,14 @@ def test_two_waves():
     assert (schedule.name, schedule.waves) == ("tick-tock", 2)
 
 
+@needs_second_wave
+def test_the_fast_dropout_leaves_the_second_wave():
+    with wavelet.Wavelet(encoder(0.1), None, own_loss, microbatches=4) as engine:
+        engine.backward(texts(0))
+    assert "fast dropout" in engine.schedule.rewritten
+    assert engine.schedule.waves == 2, engine.schedule
+
+
 def test_a_tight_budget_splits_the_batch_without_a_word_from_the_profiler(capfd):
     engine = assert_plain_gradient(encoder(), own_loss, [texts(0, 16)], budget="2MiB")
     assert engine.schedule.microbatches > 2
