@@ -31,7 +31,7 @@ def wavelet(*arguments, encoding="utf-8"):
 def test_the_doctor_finds_everything_and_can_say_so_in_any_encoding(tmp_path):
     printed = wavelet("doctor", "--json", tmp_path / "found.json", encoding="ascii")
     gets = json.loads((tmp_path / "found.json").read_text("utf-8"))["conclusion"]["gets"]
-    assert {"microbatches", "skipping", "the compiled attention", "Wavelet's convolutions"} <= set(gets)
+    assert {"the compiled attention", "Wavelet's convolutions"} <= set(gets)
     assert ("?" in printed, "\\u" in printed) == (False, False)
 
 

@@ -38,9 +38,9 @@ def test_padding_is_skipped_without_the_store_that_windows_lacks(monkeypatch, fr
 
 
 def test_the_doctor_shows_the_error_of_a_self_test(monkeypatch, fresh_self_tests):
-    monkeypatch.setattr(self_tests, "noticing_collectives", mock.Mock(side_effect=LookupError("no such name")))
-    found = next(diagnoses._interfaces())
-    assert found.sentence.endswith("notice collectives: its test raised LookupError: no such name.")
+    monkeypatch.setattr(self_tests, "noticing_ddp_calls", mock.Mock(side_effect=LookupError("no such name")))
+    found = next(diagnosis for diagnosis in diagnoses._interfaces() if diagnosis.name == "early all-reduce")
+    assert found.sentence.endswith("calls a DDP module: its test raised LookupError: no such name.")
 
 
 @pytest.mark.parametrize(

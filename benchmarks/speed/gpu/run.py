@@ -10,8 +10,10 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest import mock
 
 import peft
 import torch
@@ -19,6 +21,7 @@ import transformers
 from torch import Tensor, nn
 
 import wavelet
+from wavelet.tape import held
 from wavelet.tools.bench.provenance import provenance
 
 sys.path.insert(0, str(Path(__file__).parents[3]))
@@ -85,6 +88,20 @@ def counted(model: nn.Module, backward: Callable[[], object]) -> dict[str, int]:
     return {**vars(counts), "waits": counts.waits.total(), "peak": counts.peak - before}
 
 
+def holding_without_values() -> AbstractContextManager[Any]:
+    """Let the tape hold its operands as on a real GPU, given that nothing writes to them here.
+
+    The emulated allocator cannot share memory until a write, and its copies have no values that could be compared.
+    """
+    compare = held._have_same_bits
+
+    def have_same_bits(first: Tensor, second: Tensor) -> bool:
+        compare(first, second)  # its launches and its wait count
+        return True
+
+    return mock.patch.multiple(held, lazy_clone=lambda weight: weight.view_as(weight), _have_same_bits=have_same_bits)
+
+
 def study(job: GpuJob) -> dict[str, Any]:
     """Return the counts of the plain loop, and of the first two batches of an engine with ``skip=True``."""
     with torch.device("meta"):
@@ -100,7 +117,7 @@ def study(job: GpuJob) -> dict[str, Any]:
         value.backward()
 
     found = {"job": job.name, "plain": counted(model, plain)}
-    with wavelet.Wavelet(model, None, loss, autocast=job.autocast, skip=True) as engine:
+    with holding_without_values(), wavelet.Wavelet(model, None, loss, autocast=job.autocast, skip=True) as engine:
         found["first"] = counted(model, lambda: engine.backward(batch))
         found["default"] = counted(model, lambda: engine.backward(batch))
     return found | {"schedule": str(engine.schedule)}

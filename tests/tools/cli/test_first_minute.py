@@ -62,7 +62,7 @@ def test_every_exported_name_is_there_after_a_bare_import():
     code = """if True:
         import sys, wavelet
         assert "torch" not in sys.modules and set(wavelet.__all__) <= set(dir(wavelet))
-        assert wavelet.waves.memory.plan.Plan is wavelet.Plan
+        assert wavelet.engine.wavelet.Wavelet is wavelet.Wavelet
         assert all(hasattr(package, name) for package in (wavelet, wavelet.jobs) for name in package.__all__)
         assert wavelet.engine.runner.chooser.Chooser and not hasattr(wavelet, "missing")
     """

@@ -55,5 +55,9 @@ def test_the_copies_of_a_trace_and_a_report_have_the_runs_optimizations(job, mon
     real, *copies = schedules
     assert real.rewritten or real.computed < 1
     assert len(copies) == 3
+    timeline, *usages = copies
+    # Timing a block hooks the gradient of its input, and here each layer is a block, so none fuses with the next.
+    assert set(timeline.rewritten) == set(real.rewritten) - {"fused activations", "recomputed activations"}
+    assert [set(usage.rewritten) for usage in usages] == [set(real.rewritten)] * 2
     for copy in copies:
-        assert (set(copy.rewritten), copy.computed < 1) == (set(real.rewritten), real.computed < 1), copy.explain()
+        assert (copy.computed < 1) == (real.computed < 1), copy.explain()

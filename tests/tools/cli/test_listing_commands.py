@@ -43,7 +43,7 @@ def test_doctor(wavelet, tmp_path):
     assert names[:3] == ["python", "torch", "wavelet"]
     assert {"cores", "denormals", "allocator", "compiler", "cuda", "distributed", "scikit-learn"} <= set(names)
     assert all(name in done.stdout for name in names)
-    assert done.stdout.index("scikit-learn") < done.stdout.index("This machine gets: microbatches, skipping")
+    assert done.stdout.index("scikit-learn") < done.stdout.index("This machine gets: ")
     assert max(map(len, done.stdout.splitlines())) <= 80
 
 

@@ -14,7 +14,7 @@ def test_the_report_of_a_resumed_run_is_announced_and_has_its_losses(wavelet, ti
     train = ("train", tiny, "--threads", 1, "--save", "run", "--resume", "auto", "--validate", "epochs")
     assert wavelet(*train, "--steps", 2).returncode == 0
     done = wavelet(*train, "--steps", 6, "--json", "run.json", "--report", "run.html")
-    said = ("samples/s, steady", "For the report", "Measuring the timeline", "Measuring the default", "is written to")
+    said = ("samples/s, steady", "For the report", "Measuring the timeline", "of microbatches", "is written to")
     assert sorted(said, key=done.stdout.index) == list(said)
 
     page, result = (tmp_path / "run.html").read_text(), json.loads((tmp_path / "run.json").read_text())

@@ -217,7 +217,7 @@ def judge(rates: dict[Any, float], schedules: dict[Any, Schedule]) -> tuple[Any,
 
     Args:
         rates: The samples per second of the plain loop (key ``"plain"``), the default (key 1) and two waves (key 2).
-        schedules: The schedule that each engine ran. The cost model or the check may have refused the second wave.
+        schedules: The schedule that each engine ran. A request for microbatches may have got only one wave.
     """
     one, two = rates[1] / rates["plain"], rates[2] / rates["plain"]
     if schedules[2].waves > 1 and two >= WORTH_IT * max(one, 1.0):

@@ -32,13 +32,11 @@ class Tried(NamedTuple):
     plan: Plan
     schedule: Schedule
     samples_per_second: float
-    is_default: bool = False
 
     def point(self) -> Point:
         """Return this measurement's point in the report's plot of speed against memory."""
-        name = self.name if self.name == PLAIN else f"budget {self.name}"
         return Point(
-            "default" if self.is_default else name,
+            self.name if self.name == PLAIN else f"budget {self.name}",
             "plain loop" if self.name == PLAIN else "plan",
             self.plan.peak_step_bytes,
             self.samples_per_second,
@@ -81,7 +79,7 @@ def try_budget(job: Job, batch: Any, name: str, *, steps: int = 4, **options: An
 
 
 def measure_tradeoff(job: Job, batch: Any) -> list[Tried]:
-    """Measure the plain loop, the default, and budgets of 1/2 and 1/4 of the default's step memory, if they fit."""
+    """Measure the plain loop, microbatches in two waves, and 1/2 and 1/4 of their step memory, if they fit."""
     trials: list[Tried] = []
     with suppress(BudgetError):
         # The plain loop may not fit into memory, or the operating system may not report how much is free.
@@ -89,9 +87,9 @@ def measure_tradeoff(job: Job, batch: Any) -> list[Tried]:
             plain = try_budget(job, batch, PLAIN, steps=1, waves=1, microbatches=1, budget="auto")
             if "recomputed" not in plain.schedule.reason:  # it fits, and a ratio measures it exactly
                 trials.append(try_budget(job, batch, PLAIN, waves=1, microbatches=1, budget="1x"))
-        with measuring("the default's speed and memory"):
+        with measuring("the speed and memory of microbatches"):
             free = try_budget(job, batch, "2x", budget="2x") if trials else try_budget(job, batch, "1x", budget="1x")
-        trials.append(free._replace(is_default=free.name == "2x"))  # no wave waits within 2x
+        trials.append(free)
         for divisor in (2, 4):
             budget = free.plan.resting_bytes + free.plan.peak_step_bytes // divisor
             with measuring(f"the speed within {mebibytes(budget)} MiB"):

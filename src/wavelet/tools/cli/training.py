@@ -27,7 +27,7 @@ from wavelet.tools.cli.signals import StopSignal, Terminated
 from wavelet.tools.cli.tradeoff import copy_of
 from wavelet.tools.report.machine import peak_resident_bytes
 from wavelet.tools.report.phase_log import PhaseLog, Stopwatch
-from wavelet.tools.report.progress import Bar, LossLog, measuring
+from wavelet.tools.report.progress import Bar, LossLog, measuring, tell
 from wavelet.tools.report.timeline import TimelineSpan, measured_spans
 from wavelet.waves.memory.plan import Plan
 from wavelet.waves.schedules import Schedule
@@ -332,18 +332,22 @@ def replay(job: Job, batch: Any, schedule: Schedule, update: str, accumulate: in
     """Record a copy of the job on one batch, with a finished run's rule, microbatches, waves and kernels.
 
     Only an engine with a budget records its blocks, but a budget can change how batches are split. So the real run is
-    never given a budget for this purpose. The copy gets a budget so large that no wave waits.
+    never given a budget for this purpose. The copy gets a budget so large that no wave waits. A ratio has its memory
+    measured more closely, but only ample bytes allow skipping and the image kernels.
     """
     options: dict[str, Any] = {"microbatches": schedule.microbatches, "trim": schedule.trimmed, **switches_of(schedule)}
     if update != "synchronous":  # under a budget, an asynchronous rule has staggered replicas
         options = {"update": update, "accumulate": accumulate}
-    budget = f"{schedule.waves + 1}x"
+    needs_ample_room = any(options.get(name) for name in ("skip", "channels_last", "fast_convolutions"))
+    budget = "auto" if needs_ample_room else f"{schedule.waves + 1}x"
     with measuring("the timeline of a copy"), copy_of(job) as copy:
         with WavesLoop(copy, exchange=Alone(), waves=schedule.waves, budget=budget, **options) as loop:
             drive(loop, repeat(batch), 2)  # the first batches are measured and checked
             while loop.engine.plan is None:  # an asynchronous rule needs more of them
                 drive(loop, repeat(batch), 1)
             spans, _ = _record(loop, repeat(batch), NUM_REPLAYED, lambda *_: None)
+    if needs_ample_room and switches_of(loop.engine.schedule) != switches_of(schedule):
+        tell(f"Unlike the run, the copy for the timeline had this schedule: {loop.engine.schedule}")
     assert loop.engine.plan is not None
     return loop.engine.plan, spans
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import partial
 from itertools import pairwise
 from typing import Any, NamedTuple
@@ -13,6 +14,7 @@ import torch
 
 from wavelet.devices.allocator import MemoryReuse, pool_stats
 from wavelet.engine import Wavelet
+from wavelet.engine.runner.describing import PLAIN_BY_OPTIONS
 from wavelet.exchange import Alone
 from wavelet.jobs import Job
 from wavelet.tools.report.meters import begin_peak, most_reserved, read_peak, sampling, wait_for
@@ -101,7 +103,9 @@ def usage_of_waves(job: Job, batches: Sequence[Any], **options: Any) -> dict[str
         def record(engine: Wavelet) -> Usage:
             usage = record_usage(lambda: engine.backward_many(batches), device)
             job.model.zero_grad()
-            return usage._replace(schedule=str(engine.schedule))
+            # This measurement has asked for the plain loop's forward, and the user has not.
+            reason = engine.schedule.reason.removeprefix(PLAIN_BY_OPTIONS).removeprefix("; ")
+            return usage._replace(schedule=str(replace(engine.schedule, reason=reason)))
 
         _warm_up, *rounds = ({name: record(engine) for name, engine in engines.items()} for _ in range(1 + _ROUNDS))
         reserved = {name: most_reserved(partial(add_up, engine), device) for name, engine in engines.items()}
