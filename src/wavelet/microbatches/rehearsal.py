@@ -10,7 +10,7 @@ import time
 import weakref
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import NoReturn
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -134,5 +134,6 @@ def _unpack(saved: Tensor | None) -> Tensor:
     return saved
 
 
-def _refuse_ddp(_wrapper: nn.Module) -> NoReturn:
-    raise CallsOtherDdp("the loss calls a DistributedDataParallel module that is no part of the model")
+def _refuse_ddp(wrapper: Any) -> None:
+    if torch.is_grad_enabled() or wrapper.will_sync_module_buffers():  # any other call involves no other rank
+        raise CallsOtherDdp("the loss calls a DistributedDataParallel module that is no part of the model")

@@ -186,7 +186,7 @@ class OptimizerCopy:
             if clip_grad_norm is not None:
                 self.grad_norm = _clip(self._updated(), clip_grad_norm, copies=keeps)
             with nullcontext() if self.only_reads() else self._weights_in_place():
-                with optimizer_step.fusing(self.optimizer) if self.is_fused else nullcontext():
+                with optimizer_step.fusing(self.optimizer) if self.is_fused else optimizer_step.unfused(self.optimizer):
                     self.optimizer.step()
         finally:
             for parameter in self.own:

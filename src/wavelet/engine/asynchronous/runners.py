@@ -22,7 +22,7 @@ from torch import Tensor, nn
 
 from wavelet._utils.attributes import replaced_attributes
 from wavelet._utils.text.warnings import OptionWarning, warn
-from wavelet.devices import Cpu, Device, make_own_device
+from wavelet.devices import Cpu, Device, make_own_device, tensors_in
 from wavelet.engine.asynchronous.hidden_state import plain_tensors
 from wavelet.engine.asynchronous.validation import needs_plain_forwards
 from wavelet.engine.asynchronous.wave import Wave, WaveGroup
@@ -37,6 +37,7 @@ from wavelet.engine.runner.runner import Runner
 from wavelet.engine.runner.shares import GradientRequest, Shares
 from wavelet.exchange import Alone
 from wavelet.microbatches.rehearsal import RehearsalClock
+from wavelet.tape.images.gate import are_large_images
 from wavelet.waves.schedules import Schedule
 
 NUM_WATCHED_FORWARDS = 2
@@ -136,7 +137,8 @@ class Runners:
         """Return why the batch is not offered to the runner, or an empty string."""
         if context.tuning.forces_microbatches:
             return ""
-        if context.is_tiny:  # changing the thread count would slow down a tiny batch
+        has_large_images = (are_large_images(context.model.module, tensor) for tensor in tensors_in(context.batch))
+        if context.is_tiny and not any(has_large_images):  # changing the thread count would slow down a tiny batch
             return TOO_SMALL
         return self._options.tool.against_extra_calls()
 

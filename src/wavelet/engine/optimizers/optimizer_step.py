@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -64,9 +64,14 @@ def _gathered(norm: Any) -> Any:
 def step(optimizer: Optimizer, *, fused: bool, closure: Callable[[], Any] | None = None) -> None:
     """Step each optimizer. ``closure`` recomputes the gradient, and is passed to an optimizer that asks for it."""
     for member in members(optimizer):
-        unfused = on_this_thread(leave_alone) if type(member) in FUSED else nullcontext()  # or the launcher would fuse
-        with fusing(member) if fused else unfused:
+        with fusing(member) if fused else unfused(member):
             step_with_optional_closure(member, closure)
+
+
+def unfused(optimizer: Optimizer) -> AbstractContextManager[None]:
+    """Keep the launcher from fusing a step. An optimizer of another type may call the loss, which must stay fast."""
+    has_known_steps = all(type(member) in FUSED for member in members(optimizer))
+    return on_this_thread(leave_alone) if has_known_steps else nullcontext()
 
 
 @contextmanager

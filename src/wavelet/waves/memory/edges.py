@@ -61,7 +61,7 @@ class BlockEdges:
                     module, self._at_start(name, block, reports_start=reports_start, reports_end=reports_end)
                 )
             elif paths is not None:
-                self._forwards.watch(module, functools.partial(self._at_call, name))
+                self._forwards.watch(module, functools.partial(self._at_call, name), may_be_bypassed=True)
 
     @contextmanager
     def forward(self, watcher: Watcher) -> Iterator[None]:
@@ -136,8 +136,13 @@ class WatchedForwards:
     def __init__(self) -> None:
         self._modules: list[tuple[nn.Module, Any]] = []
 
-    def watch(self, module: nn.Module, before: Before, after: After | None = None) -> None:
-        """Call ``before(args, kwargs)`` before each forward of ``module``, and ``after()`` even if it raises."""
+    def watch(
+        self, module: nn.Module, before: Before, after: After | None = None, *, may_be_bypassed: bool = False
+    ) -> None:
+        """Call ``before(args, kwargs)`` before each forward of ``module``, and ``after()`` even if it raises.
+
+        With ``may_be_bypassed``, the tape may still replace the whole module by a kernel, which calls neither.
+        """
         as_watched = module.forward
         is_method = "forward" not in vars(module) and isinstance(as_watched, MethodType)
 
@@ -153,6 +158,7 @@ class WatchedForwards:
             finally:
                 after()
 
+        vars(watched)["may_be_bypassed"] = may_be_bypassed and is_method
         self._modules.append((module, vars(module).get("forward")))
         vars(module)["forward"] = watched  # a wrapper's __setattr__ may pass it on to the wrapped module
 
