@@ -122,8 +122,6 @@ def test_images(train, tmp_path):
     assert "fast convolutions" in schedule.rewritten
 
 
-
-
 def test_a_lightning_module_keeps_its_metric_and_its_list(tmp_path):
     class Keeps(Module):
         def __init__(self, model, loss):

@@ -189,7 +189,7 @@ def second_model(first_use=0, **options):
             return loss_of(model, encoder(batch) if number >= first_use else batch)
 
         with Waves(accelerator, head, optimizer, loss=loss, **options) if in_waves else nullcontext() as waves:
-            for number, batch in enumerate(batches(6)):
+            for number, batch in enumerate(batches(6)):  # noqa: B007  (the loss reads it)
                 with accelerator.accumulate(encoder, head):
                     waves.backward(batch) if in_waves else accelerator.backward(loss(head, batch))
                     optimizer.step()
@@ -204,7 +204,7 @@ def second_model(first_use=0, **options):
 def engine_with_ddp_outside_its_model():
     model, teacher = Stateless(), DistributedDataParallel(nn.Linear(4, 4))
     with (
-        pytest.raises(ValueError, match="outside the model, so its memory cannot be measured"),
+        pytest.raises(ValueError, match="no part of the model, so its memory cannot be measured"),
         wavelet.Wavelet(model, sgd(model), lambda model, x: loss_of(model, teacher(x)), budget="1GiB") as engine,
     ):
         engine.backward(batches()[0])

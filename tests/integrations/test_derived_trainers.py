@@ -161,8 +161,7 @@ def test_trainers_that_generate_their_batches(tmp_path, name):
         beta=0.0,  # which needs no reference model
         epsilon=1e-4,  # so that tokens are clipped in each second step, which the logged ratios show
     )
-    assert all(each.is_optimized for each in schedules)
-    assert name == "RLOO" or all(each.microbatches > 1 for each in schedules)
+    assert all(each.is_optimized and each.microbatches > 1 for each in schedules)
 
 
 def test_grpo_logs_its_metrics_although_a_microbatch_has_only_truncated_completions(tmp_path):
@@ -217,6 +216,20 @@ def test_sentence_transformers(tmp_path, loss, splits, options):
 
     schedules = assert_trains_alike(sentence_transformers.SentenceTransformerTrainer, make, options)
     assert {each.microbatches > 1 for each in schedules} == {splits and bool(options)}
+
+
+def test_by_default_the_loss_of_sentence_transformers_runs_once_for_each_batch_which_skips(tmp_path):
+    transformers.BertModel(transformers.BertConfig(**SIZES)).save_pretrained(tmp_path)
+    tokenizer().save_pretrained(tmp_path)
+    model = sentence_transformers.SentenceTransformer(str(tmp_path), device="cpu", local_files_only=True)
+    arguments = sentence_transformers.SentenceTransformerTrainingArguments(str(tmp_path), **ARGUMENTS)
+    loss, sizes = losses.MultipleNegativesRankingLoss(model), []
+    loss.register_forward_pre_hook(lambda _, inputs: sizes.append(len(inputs[0][0]["input_ids"])))
+    kind = type("InWaves", (WaveletMixin, sentence_transformers.SentenceTransformerTrainer), {})
+    trainer = kind(model, arguments, rows(21, "one", "other"), loss=loss)
+    trainer.train()
+    assert sizes == [8, 8, 5]
+    assert trainer.last_schedule.computed < 1
 
 
 def test_a_cached_loss_gets_the_same_dropout_masks_in_both_of_its_passes(tmp_path):

@@ -123,7 +123,7 @@ def test_after_an_exception_the_model_has_all_updates(tmp_path):
 
 
 class OnlyLogs(Classifier):
-    """It has neither a list nor a metric, so its batches run as those of a loss function do."""
+    """It has neither a list nor a metric."""
 
     def __init__(self):
         super().__init__()
@@ -139,7 +139,7 @@ class OnlyLogs(Classifier):
     ("kind", "options", "engines_options", "overlap"),
     [
         (Classifier, {"microbatches": 1}, {"microbatches": 1}, "backward"),
-        (Classifier, {}, {"microbatches": 1}, "backward"),  # its list keeps each wave's part whole
+        (Classifier, {}, {}, "exchange"),
         (OnlyLogs, {}, {}, "exchange"),
     ],
     ids=["whole", "default with a list", "default"],
@@ -545,6 +545,18 @@ def test_they_do_so_in_microbatches_too(tmp_path, kind):
     assert compare(tmp_path, kind, max_epochs=1)[0].microbatches > 1
 
 
+def test_a_step_may_skip_some_of_its_microbatches(tmp_path):
+    class SkipsOthers(Logs):
+        """Its loss is a sum over the samples of one class."""
+
+        def training_step(self, batch, batch_idx):
+            x, y = batch
+            if not y.eq(0).any():
+                return None
+            return nn.functional.cross_entropy(self.net(x[y == 0]), y[y == 0], reduction="sum") / 8
+
+    schedules = compare(tmp_path, SkipsOthers, max_epochs=1)
+    assert schedules[-1].microbatches > 1
 
 
 def test_measurements_for_a_budget_are_not_logged(tmp_path):

@@ -71,8 +71,6 @@ def test_microbatches_run_without_their_memory(tmp_path):
     assert list(found.values()) == [None] * 6
 
 
-
-
 def test_an_optimizer_may_keep_a_part_of_them_in_its_zero_grad(tmp_path):
     class Halving(torch.optim.SGD):
         def zero_grad(self):

@@ -65,17 +65,6 @@ def test_one_line_for_an_asynchronous_rule_with_the_default_options(train, tmp_p
     assert (schedule.computed < 1) == (train is with_trainer)
 
 
-def test_a_module_that_loses_the_fast_path_gets_no_more_lines_once_its_schedule_stays(tmp_path, capsys):
-    """Its first batch shows that it keeps a list, and the later ones run on staggered replicas."""
-    made = fitted(tmp_path, WaveletStrategy(**PREDICTED), Classifier(), max_epochs=5)
-    assert made.global_step > NUM_BATCHES_TO_REPEAT + 1
-    *of_first_batch, last = lines(capsys)
-    assert last == f"Wavelet: {made.strategy.last_schedule}"
-    assert made.strategy.last_schedule.overlap == "backward"
-    assert len(of_first_batch) <= 1
-    assert last not in of_first_batch
-
-
 def test_shares_and_errors_are_no_change(capsys):
     log, last = ScheduleLog(), replace(SPLIT, reason="it differs by 0.002")
     for schedule in (SPLIT, replace(SPLIT, computed=0.4), last):

@@ -272,34 +272,30 @@ def test_the_trainers_arguments_hold(tmp_path, model, data, arguments, options):
     assert all(each.is_optimized for each in schedules)
 
 
-def test_seq2seq(tmp_path):
-    def make(kind):
-        config = transformers.T5Config(
-            vocab_size=64,
-            d_model=16,
-            d_kv=8,
-            d_ff=16,
-            num_layers=1,
-            num_heads=2,
-            dropout_rate=0.0,
-            decoder_start_token_id=0,
-        )
-        data = [
-            {**one, "labels": other["labels"].flip(0)[:9]} for one, other in zip(classes(13), texts(13), strict=True)
-        ]
-        arguments = transformers.Seq2SeqTrainingArguments(tmp_path, **ARGUMENTS)
-        return kind(transformers.T5ForConditionalGeneration(config), arguments, train_dataset=data)
+def translator():
+    sizes = {"vocab_size": 64, "d_model": 16, "d_kv": 8, "d_ff": 16, "num_layers": 1, "num_heads": 2}
+    config = transformers.T5Config(**sizes, dropout_rate=0.0, decoder_start_token_id=0)
+    return transformers.T5ForConditionalGeneration(config)
 
-    assert all(each.trimmed for each in assert_trains_alike(transformers.Seq2SeqTrainer, make))
+
+def translations(count):
+    pairs = zip(classes(count), texts(count), strict=True)
+    return [{**source, "labels": target["labels"].flip(0)[:9]} for source, target in pairs]
+
+
+@pytest.mark.parametrize("options", [{}, SPLIT], ids=["whole", "split"])
+def test_seq2seq(tmp_path, options):
+    def make(kind):
+        arguments = transformers.Seq2SeqTrainingArguments(tmp_path, **ARGUMENTS)
+        return kind(translator(), arguments, train_dataset=translations(13))
+
+    schedules = assert_trains_alike(transformers.Seq2SeqTrainer, make, options)
+    assert all(each.computed < 1 and (each.microbatches > 1) == bool(options) for each in schedules)
 
 
 @pytest.mark.parametrize("base", [Weighted, MakesItsOwn])
 def test_a_loss_logs_once_per_batch(tmp_path, base):
     assert compare(tmp_path, classifier, classes(24), base, options=SPLIT)[-1].microbatches > 1
-
-
-
-
 
 
 def test_a_forced_split_keeps_the_scale_of_a_summed_loss(tmp_path):

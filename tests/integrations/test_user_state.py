@@ -201,8 +201,6 @@ def test_a_learning_rate_that_the_step_decays_does_so_once_for_each_batch(kind, 
     assert path_of(compare(through_lightning, tmp_path, kind=kind)) == "whole skipping"
 
 
-
-
 @pytest.mark.parametrize(
     "optimizer_of",
     [
@@ -250,9 +248,7 @@ class Measures(Module):
         return loss
 
 
-@pytest.mark.parametrize(
-    ("options", "path"), [(SPLIT, "split skipping"), ({}, "whole skipping")]
-)
+@pytest.mark.parametrize(("options", "path"), [(SPLIT, "split skipping"), ({}, "whole skipping")])
 def test_metrics_allow_skipping_and_a_value_is_logged_as_it_was_at_the_call(options, path, tmp_path):
     assert path_of(compare(through_lightning, tmp_path, options, kind=Measures)) == path
 

@@ -58,8 +58,6 @@ def around_the_inputs(made, monkeypatch):
     made._prepare_inputs = prepare
 
 
-
-
 def compare(folder, change, monkeypatch, options):
     def make(kind):
         made = trainer(kind, folder, classifier(), classes(), **ARGUMENTS)
@@ -75,8 +73,6 @@ def test_a_batch_runs_inside_the_wrapper_and_still_skips(tmp_path, monkeypatch, 
     schedule = compare(tmp_path, change, monkeypatch, options)
     assert schedule.computed < 1
     assert (schedule.microbatches > 1) == bool(options)
-
-
 
 
 @whole_and_split
@@ -104,8 +100,6 @@ def test_a_wrapper_around_the_backward_gets_the_real_loss_and_gradient(tmp_path,
     assert compare(tmp_path, change, monkeypatch, {}).computed < 1
     with pytest.warns(wavelet.ScheduleWarning, match="a wrapper around accelerator.backward"):
         compare(tmp_path, change, monkeypatch, SPLIT)
-
-
 
 
 @pytest.mark.parametrize("logging_steps", [1, 2])

@@ -68,7 +68,9 @@ class RecordedBatch:
         if result is None and runtime.rehearsals.phase is Phase.CHECKING:
             raise Inconclusive("the step returned no loss")
         weight = result.get("weight") if isinstance(result, Mapping) else 0.0 if result is None else None
-        recording.end_with(loss if result is None else result)
+        if result is not None:
+            recording.end_with(result)
+        recording.notes["has_result"] = result is not None
         recording.notes["loss"] = {"dtype": loss.dtype, "device": loss.device}
         return {**recording.take_outputs(loss), "loss": loss, "weight": recording.notes.get("weight", weight)}
 
@@ -80,7 +82,10 @@ class RecordedBatch:
         if last.is_whole:
             return last.notes["result"], []
         recordings = self._forwards[-microbatches:]  # a budget may have stopped earlier ones
-        return last.replay({**outputs, "loss": torch.as_tensor(loss, **last.notes["loss"])}), recordings
+        # The batch is skipped only if all of its microbatches are.
+        chosen = next((recording for recording in reversed(recordings) if recording.notes["has_result"]), last)
+        result = chosen.replay({**outputs, "loss": torch.as_tensor(loss, **chosen.notes["loss"])})
+        return result if chosen.notes["has_result"] else None, recordings
 
 
 class ToolGradient:

@@ -20,6 +20,7 @@ from wavelet.engine.common.runtime import Runtime
 from wavelet.engine.common.step import FinishedStep
 from wavelet.integrations.gradient import ToolGradient
 from wavelet.integrations.recording import Recording, StaleState
+from wavelet.model.loss import detached
 
 _LOGGING = ("log", "log_dict")
 _KNOWN_PACKAGES = ("wavelet", "lightning", "pytorch_lightning", "lightning_fabric")
@@ -84,9 +85,11 @@ class LightningSteps:
         loss = torch.zeros(()) if output is None else output.detach()
         extra = {key: result[key] for key in result if key != "loss"} if isinstance(result, Mapping) else {}
 
+        logged = detached(extra)  # a graph would outlive the batch, and keep the trainer from being copied
+
         def note_step() -> None:
             norm: Any = _norm(parameters) / loss_scale if updates else None
-            trainer.strategy.last_step = FinishedStep(step.number, loss.detach(), extra, norm)  # type: ignore[arg-type]
+            trainer.strategy.last_step = FinishedStep(step.number, loss.detach(), logged, norm)  # type: ignore[arg-type]
 
         note_step()
         self._finish_step = note_step if syncs_late else None

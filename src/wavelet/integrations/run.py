@@ -32,7 +32,7 @@ _BESIDE_THE_TOOLS = (
 )
 """The keys that a synchronous engine needs besides the weights and the optimizer state, which the framework saves.
 
-"in_place" holds the results of checks and memory measurements, "random" the state of the random generators, and
+"in_place" holds the findings of the check and a budget's measurements, "random" the state of the random generators, and
 "num_steps" the number of batches. "strategy", "ranks" and "exchange" are the exchange's description, number of ranks
 and state. "alike" tells whether all ranks make the same update, and "apart" whether local updates may have made
 their weights differ since the last flush.

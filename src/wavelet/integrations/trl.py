@@ -161,10 +161,11 @@ def _weights(trainer: Any, inputs: Mapping[str, Any]) -> dict[str, int]:
         weights |= dict.fromkeys(("entropy", "mean_token_accuracy"), labels)
     elif is_a(trainer, "RewardTrainer"):
         weights |= dict.fromkeys(("mean_reward", "accuracy", "margin", *_EXTREME_REWARDS), len(inputs["input_ids"]))
-    elif is_a(trainer, "GRPOTrainer") and "completion_mask" in inputs:
+    elif is_a(trainer, "GRPOTrainer", "RLOOTrainer") and "completion_mask" in inputs:
         tokens = int((inputs["completion_mask"] * inputs.get("tool_mask", 1)).sum())
         completions = len(inputs["completion_mask"])
-        weights |= dict.fromkeys(_CLIP_RATIOS, tokens if trainer.importance_sampling_level == "token" else completions)
+        clips_tokens = is_a(trainer, "GRPOTrainer") and trainer.importance_sampling_level == "token"
+        weights |= dict.fromkeys(_CLIP_RATIOS, tokens if clips_tokens else completions)
         weights |= dict.fromkeys(_EXTREME_CLIP_RATIOS, completions)
         weights |= dict.fromkeys(("entropy", "kl"), tokens)
     elif is_a(trainer, "DPOTrainer") and "completion_mask" in inputs:

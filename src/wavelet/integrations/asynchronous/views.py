@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterable
+from copy import deepcopy
 from typing import Any, ClassVar, cast
 
 from torch import nn
@@ -58,6 +59,19 @@ class _InPlaceOf:
 
     def __hash__(self) -> int:
         return hash(self._theirs)
+
+
+class _ForwardOfView:
+    """The ``forward`` of a replica's layer. A copy of the replica, as for a check, gets the layer's own again."""
+
+    def __init__(self, view: _InPlaceOf, layer: nn.Module) -> None:
+        self._view, self._own = view, layer.forward
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        return self._view._run(*args, **kwargs)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Any:
+        return deepcopy(self._own, memo)
 
 
 class _Following(dict[str, Any]):
@@ -118,7 +132,7 @@ def _layer_in_place_of(theirs: nn.Module, copy: nn.Module, mine: Replacements, l
     for hooks in ("_forward_hooks", "_forward_pre_hooks"):
         for key in vars(theirs)[hooks]:  # the copy has them as well, and they run with ``new``
             getattr(copy, hooks).pop(key, None)
-    copy.forward = new._run
+    copy.forward = _ForwardOfView(new, copy)
     return cast(nn.Module, new)
 
 
