@@ -55,13 +55,13 @@ def test_only_a_multiple_splits_a_batch_that_would_fit(options, is_split):
     assert (engine.schedule.microbatches > 1) == is_split, engine.schedule
 
 
-@pytest.mark.parametrize("budget", [None, "64GiB", "8MiB"])
-def test_a_budget_keeps_the_image_kernels(budget, large_models):
+@pytest.mark.parametrize(("budget", "is_tight"), [(None, False), ("64GiB", False), ("8MiB", True)])
+def test_only_a_tight_budget_loses_the_image_kernels(budget, is_tight, large_models):
     torch.manual_seed(0)
     blocks = [nn.Sequential(nn.Conv2d(32, 32, 3, padding=1), nn.BatchNorm2d(32), nn.ReLU()) for _ in range(3)]
     with wavelet.Wavelet(nn.Sequential(*blocks), None, square_loss, budget=budget) as engine:
         engine.backward(torch.randn(4, 32, 16, 16))
-    assert "channels-last" in engine.schedule.rewritten, engine.schedule
+    assert ("channels-last" in engine.schedule.rewritten) != is_tight, engine.schedule
 
 
 def test_by_default_the_loss_runs_once_on_the_whole_batch(large_models):

@@ -204,14 +204,16 @@ def combined_on_rank(rank, size, setting, budget, job):
 def test_a_budget_on_two_ranks():
     cases = [
         ("DDP", "100MiB", "texts"),
+        ("DDP", "4GiB", "images"),
         ("DDP", "8MiB", "images"),
         ("FSDP2", "4GiB", "texts"),
         ("FSDP2", "4GiB", "images"),
     ]
-    for ddp_texts, ddp_images, fsdp_texts, fsdp_images in zip(*run_all(combined_on_rank, 2, cases), strict=True):
+    for names in zip(*run_all(combined_on_rank, 2, cases), strict=True):
+        ddp_texts, ample_images, tight_images, fsdp_texts, fsdp_images = names
         assert {"fast attention", "fused gelu"} <= ddp_texts & fsdp_texts
         assert "skipping" not in ddp_texts | fsdp_texts
-        assert "fast convolutions" in ddp_images & fsdp_images
+        assert "fast convolutions" in ample_images - tight_images - fsdp_images
 
 
 def test_an_asynchronous_rule_with_a_budget(large_models):
