@@ -71,8 +71,13 @@ class Wavelet:
             the gradient stays the same.
         skip: Whether layers compute only the tokens that are needed. By default they do on a CPU, unless
             ``trim=False``.
-        fast_dropout, chunk_loss, channels_last, fast_attention, fast_products, fast_convolutions, audit: As in
-            `wavelet.optimize`.
+        fast_dropout: Whether dropout draws its masks from a faster generator, which is seeded from torch's.
+        chunk_loss: Whether a large output layer is fused with its cross-entropy.
+        channels_last: Whether the activations of a convolutional network get a faster layout.
+        fast_attention: Whether attention runs in Wavelet's kernel.
+        fast_products: Whether linear layers run in Wavelet's kernels.
+        fast_convolutions: Whether convolutional networks run in Wavelet's kernels.
+        audit: With N, every Nth forward compares each result with torch's, and raises `AuditError` if they differ.
         split: A function that splits batches which do not have one sample per row. ``split(batch)`` returns the number
             of samples and a function that makes a batch from a list of sample indexes.
         fused: Whether `step` uses the fused kernel of Adam and AdamW where you have set neither ``fused`` nor
