@@ -1,13 +1,14 @@
-"""Measures with memray the most memory that an engine holds under an asynchronous rule."""
+"""Measures with memray the most memory that an engine holds."""
 
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
 import torch
+from torch import nn
 
 import wavelet
 import wavelet.jobs
@@ -16,10 +17,16 @@ from wavelet.engine.asynchronous.runtime import ReplicaRuntime
 
 
 def most_held(engine: wavelet.Wavelet, work: Callable[[], Any]) -> int:
-    """Bytes that the engine holds at most, at rest and beyond that, while ``work`` trains; it is idle before."""
+    """Bytes that an asynchronous engine holds at most, at rest and beyond, while ``work`` trains; it is idle before."""
     held, window = _resting(engine)
     # The window's gradients were there before and are replaced: the peak counts them a second time.
     return held - window + _peak_of(work)
+
+
+def most_held_in_place(model: nn.Module, optimizers: Iterable[torch.optim.Optimizer], work: Callable[[], Any]) -> int:
+    """The same under the default rule, which holds no gradient between two updates."""
+    states = [value for optimizer in optimizers for state in optimizer.state.values() for value in state.values()]
+    return _bytes_of([*model.parameters(), *model.buffers(), *states]) + _peak_of(work)
 
 
 def _resting(engine: wavelet.Wavelet) -> tuple[int, int]:
@@ -33,9 +40,13 @@ def _resting(engine: wavelet.Wavelet) -> tuple[int, int]:
     tensors += [buffer for buffer in machinery.forward.buffers if buffer is not None]
     tensors += [buffer for wave in machinery.waves.waves for buffer in wave.replica.model.buffers()]
     tensors += list(engine.runtime.model.buffers())
-    stored = [part.untyped_storage() for tensor in tensors if torch.is_tensor(tensor) for part in parts_of(tensor)]
-    found = {storage.data_ptr(): storage.nbytes() for storage in stored}
-    return sum(found.values()) + sum(g.nbytes for g in window), sum(g.nbytes for g in window)
+    return _bytes_of(tensors) + sum(g.nbytes for g in window), sum(g.nbytes for g in window)
+
+
+def _bytes_of(values: Iterable[Any]) -> int:
+    """Bytes of the tensors among the values, with each storage counted once."""
+    stored = [part.untyped_storage() for value in values if torch.is_tensor(value) for part in parts_of(value)]
+    return sum({storage.data_ptr(): storage.nbytes() for storage in stored}.values())
 
 
 def _peak_of(work: Callable[[], Any]) -> int:

@@ -1,4 +1,4 @@
-"""Under `predicted`, memray sees the built-in jobs hold no more than their plans promise."""
+"""Memray sees the built-in jobs hold no more than their plans promise."""
 
 import itertools
 import json
@@ -15,6 +15,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
 pytest.importorskip("memray")
 
 from helpers.held_memory import _peak_of, most_held
+from speed.models.run import budget_kept, built_in
 
 CASES = [("digits-cnn", "1.0x"), ("digits-mobile", "1.25x"), ("char-lstm", "2.0x")]
 
@@ -37,6 +38,11 @@ def test_memray_sees_no_more_than_was_promised(name, budget):
     plan = engine.plan
     assert measured <= plan.resting_bytes + plan.peak_step_bytes
     assert measured - plan.resting_bytes >= 0.5 * plan.one_wave_step_bytes, "or nothing was measured"
+
+
+def test_the_table_of_models_measures_the_default_rule():
+    family = built_in("char-lstm")
+    assert 0.5 < budget_kept(family, [family.batch(0)] * 2) <= 1
 
 
 def test_the_arenas_of_pythons_objects_do_not_count_even_if_the_same_call_allocates():

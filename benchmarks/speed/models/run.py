@@ -36,7 +36,7 @@ from wavelet.tools.report.progress import Bar
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from helpers.families import NUM_SAMPLES, Family, families
-from helpers.held_memory import most_held
+from helpers.held_memory import most_held_in_place
 
 COLUMNS = ("model", "speed", "low–high", "plain ms", "extra ms", "gradient", "as if large", "reproducible", "memory")
 
@@ -104,7 +104,7 @@ def budget_kept(family: Family, batches: Sequence[Any]) -> float:
 
         train()
         assert engine.plan is not None
-        return most_held(engine, train) / (engine.plan.resting_bytes + engine.plan.peak_step_bytes)
+        return most_held_in_place(model, optimizers, train) / (engine.plan.resting_bytes + engine.plan.peak_step_bytes)
 
 
 def autocasting(family: Family) -> Any:
