@@ -84,6 +84,13 @@ def test_many_ranks_wait_for_the_longest_batch():
     assert [simulate(workload, hosts, 1e15).seconds for hosts in (1, 64)] == pytest.approx([6, 9])
 
 
+def test_a_workload_that_was_stored_with_an_audit_opens():
+    workload = Workload(LAYERS, schedules.serial(1, 1), (1,))
+    stored = json.loads(json.dumps(workload.to_json()))
+    stored["schedule"]["audit"] = [1, 2e-7]
+    assert Workload.from_json(stored) == workload
+
+
 @pytest.mark.parametrize(("microbatches", "name"), [(None, "serial"), ("auto", "layer by layer")])
 @pytest.mark.parametrize("tied", [False, True])
 def test_a_recorded_workload(monkeypatch, tied, microbatches, name):
