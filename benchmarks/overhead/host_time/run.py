@@ -6,8 +6,7 @@ python benchmarks/overhead/host_time/run.py DATA [--cases ...] # also the jobs, 
 python benchmarks/overhead/host_time/run.py DATA --narrow      # instead three jobs with a third of their widths
 
 A job's host time is that of the model of its family, in proportion to their operators. Its steps are measured beside
-the tuned loop, as the whole batches that many threads get. A narrow job has a ninth of the arithmetic for the same host
-time, as on 18 cores, and runs with the default options.
+the tuned loop. A narrow job has a ninth of the arithmetic for the same host time, as on 18 cores.
 """
 
 from __future__ import annotations
