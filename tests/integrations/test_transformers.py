@@ -121,6 +121,27 @@ def test_a_run_that_is_resumed_is_bitwise_the_same_and_others_can_go_on(tmp_path
     assert back.state.global_step == 12
 
 
+def test_a_resumed_run_keeps_the_pauses_that_replays_have_caused(tmp_path):
+    class ReadsPadding(WaveletTrainer):
+        def compute_loss(self, model, inputs, **_):
+            outputs = model(**inputs, output_hidden_states=True)
+            return outputs.loss + outputs.hidden_states[-1].cumsum(1).square().mean()
+
+    class Watches(TrainerCallback):
+        def on_step_end(self, *_, **__):
+            shares.append(made.last_schedule.computed)
+
+    saves = {"save_strategy": "steps", "save_steps": 4}
+    runs = []
+    for checkpoint in (None, str(tmp_path / "checkpoint-4")):
+        shares = []
+        made = trainer(ReadsPadding, tmp_path, classifier(), classes(), callbacks=[Watches()], **saves)
+        made.train(resume_from_checkpoint=checkpoint)
+        runs.append((shares[-8:], weights_of(made.model)))
+    assert len(set(runs[0][0])) > 1
+    torch.testing.assert_close(*runs, rtol=0, atol=0)
+
+
 class Weighted:
     """A loss with class weights, which logs something of its own."""
 

@@ -32,10 +32,10 @@ _BESIDE_THE_TOOLS = (
 )
 """The keys that a synchronous engine needs besides the weights and the optimizer state, which the framework saves.
 
-"in_place" holds the findings of the check and a budget's measurements, "random" the state of the random generators, and
-"num_steps" the number of batches. "strategy", "ranks" and "exchange" are the exchange's description, number of ranks
-and state. "alike" tells whether all ranks make the same update, and "apart" whether local updates may have made
-their weights differ since the last flush.
+"in_place" holds the findings of the check, a budget's measurements and the tape's hints. "random" is the state of the
+random generators, and "num_steps" the number of batches. "strategy", "ranks" and "exchange" are the exchange's
+description, number of ranks and state. "alike" tells whether all ranks make the same update, and "apart" whether local
+updates may have made their weights differ since the last flush.
 """
 
 
@@ -93,7 +93,7 @@ class Run:
         if not self.engine.waves:
             return None
         own = self._live_state()
-        if not own["num_batches"]:
+        if not own["num_batches"] and self.engine.schedule.name == "undecided":  # the Trainer's own are not counted
             return None
         return {**state, NAME: _reduced(own) if own["update"] == "synchronous" else own}
 
