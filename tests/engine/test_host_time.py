@@ -9,7 +9,7 @@ from tests.support.texts import path_of
 from wavelet.tools.bench import host_time
 
 
-@pytest.mark.parametrize(("name", "for_each_operator"), [(host_time.ENCODER, 27), (host_time.DECODER, 27)])
+@pytest.mark.parametrize(("name", "for_each_operator"), [(host_time.ENCODER, 27), (host_time.DECODER, 42)])
 def test_a_step_that_skips_makes_few_python_calls(name, for_each_operator, large_models, monkeypatch):
     # With bf16 units, each linear layer also asks whether to round its rows. With a kernel for float32 products, as on
     # AMD's AVX-512, each step also searches all modules for a large weight.

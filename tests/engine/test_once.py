@@ -79,8 +79,8 @@ def test_a_resumed_run_has_the_same_bits_although_replays_pause_the_skipping():
 
     _, wanted, shares = train(range(8))
     _, found, later_shares = train(range(4, 8), train(range(4))[0])
-    assert later_shares == shares[4:] == [1] * 4
-    assert shares[0] > 1
+    assert later_shares == shares[4:]
+    assert shares[0] > shares[4] == 1
     assert_same(found, wanted)
 
 

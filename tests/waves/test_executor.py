@@ -54,7 +54,7 @@ def failing(engines, where, at, error):
 CASES = {
     "tick-tock": (partial(Text, dropout=0.2), next_token, {"microbatches": "auto"}),
     "three waves": (partial(Text, dropout=0.2), next_token, {"waves": 3, "microbatches": "auto"}),
-    "budget": (partial(Text, dropout=0.2), next_token, {"budget": "1.2x"}),
+    "budget": (partial(Text, dropout=0.2), next_token, {"budget": "1.2x", "microbatches": "auto"}),
 }
 
 

@@ -30,6 +30,7 @@ class Split(NamedTuple):
         is_reported: Whether the shares are only estimates, and the true ones follow from what each forward reports.
         finding: What the check has found that allows this split; None for a whole batch or a forced split.
         sides: The padding that is removed from the microbatches.
+        kept: The share of the batch's tokens, padding included, that trimming has left.
     """
 
     microbatches: list[Microbatch]
@@ -39,6 +40,7 @@ class Split(NamedTuple):
     is_reported: bool = False
     finding: Finding | None = None
     sides: Sequence[Side] = ()
+    kept: float = 1.0
 
     @classmethod
     def whole(cls, batch: Any, reason: str = "") -> Split:
@@ -67,6 +69,7 @@ class Split(NamedTuple):
             is_reported=finding.weightings[0] == REPORTED,
             finding=finding,
             sides=sides,
+            kept=_kept_share(microbatches, sides),
         )
 
     @property
@@ -74,20 +77,20 @@ class Split(NamedTuple):
         """Whether no check has allowed the microbatches, so that their gradient may differ from the whole batch's."""
         return not self.is_whole and self.finding is None
 
-    def kept(self) -> float:
-        """Return the share of the batch's tokens, padding included, that trimming has left."""
-        num_kept = num_removed = 0
-        for microbatch in self.microbatches if self.sides else ():
-            fields = fields_of(microbatch.batch)
-            num_kept += len(microbatch.rows) * sum(side.width(fields) or 0 for side in self.sides)
-            num_removed += len(microbatch.rows) * sum(left + right for left, right in microbatch.cuts)
-        return num_kept / (num_kept + num_removed) if num_kept else 1.0
-
     def has_dominant_sample(self) -> bool:
         """Whether one sample has so much of the work that no grouping can give two waves similar shares."""
         total = sum(elements_of(microbatch.batch) for microbatch in self.microbatches)
         single_samples = (microbatch.batch for microbatch in self.microbatches if len(microbatch.rows) == 1)
         return any(elements_of(sample) > cost.DOMINANT_SHARE * total for sample in single_samples)
+
+
+def _kept_share(microbatches: Sequence[Microbatch], sides: Sequence[Side]) -> float:
+    num_kept = num_removed = 0
+    for microbatch in microbatches if sides else ():
+        fields = fields_of(microbatch.batch)
+        num_kept += len(microbatch.rows) * sum(side.width(fields) or 0 for side in sides)
+        num_removed += len(microbatch.rows) * sum(left + right for left, right in microbatch.cuts)
+    return num_kept / (num_kept + num_removed) if num_kept else 1.0
 
 
 @dataclass(frozen=True)

@@ -105,6 +105,7 @@ class Counting(nn.Module):
 
 @pytest.mark.parametrize("in_buffers", [False, True])
 @pytest.mark.parametrize("waves", [2, 3])
+@pytest.mark.filterwarnings("ignore:the batch is split")  # the output depends on the counts
 def test_numbers_are_those_of_the_plain_loop(in_buffers, waves):
     """Also of a run that is resumed; and if the first batch has a one in each part, as if it counted batches."""
     data = [(x, y * (y > 1)) for x, y in batches(6)]

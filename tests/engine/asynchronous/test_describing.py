@@ -10,19 +10,17 @@ from tests.support.texts import Text, classify, schedule_as_large, texts
 from .test_fast_path import assert_skip, train
 
 
-def schedule_on_rank(rank, size, has_hook):
+def schedule_on_rank(rank, size):
     schedule_as_large()
-    after_update = (lambda model: None) if has_hook else None
-    return train(Text(depth=1), classify, [texts()] * 2, update="neighbour", after_update=after_update)[1][-1]
+    return train(Text(depth=1), classify, [texts()] * 2, update="neighbour")[1][-1]
 
 
 @pytest.mark.distributed
-def test_an_update_with_a_hook_is_said_to_wait():
-    (with_hook, _), (without, _) = ranks.run_all(schedule_on_rank, 2, [(True,), (False,)])
-    assert_skip([with_hook, without])
-    assert "update waits for that batch because it runs a hook" in with_hook.reason
-    assert "exchanges and updates" in without.reason
-    assert "a second wave: on" in without.explain()
+def test_on_several_ranks_one_wave_computes_while_another_exchanges():
+    schedule, _ = ranks.run(schedule_on_rank, 2)
+    assert_skip([schedule])
+    assert "exchanges and updates" in schedule.reason
+    assert "a second wave: on" in schedule.explain()
 
 
 def test_waves_that_take_turns_are_no_second_wave(large_models):
@@ -39,14 +37,9 @@ def test_a_second_wave_within_a_batch_is_told_apart_from_the_waves_of_the_rule(l
     assert "a second wave runs only within each batch" in schedule.reason
 
 
-@pytest.mark.parametrize(("options", "cause"), [({"budget": "1GiB"}, "with a budget"), ({}, "too small")])
-def test_each_ignored_option_gets_one_warning(options, cause):
-    switches = ["channels_last", "fast_attention", "fast_convolutions", "fast_dropout", "fast_products", "skip"]
-    with pytest.warns(wavelet.OptionWarning) as caught:
-        train(Text(depth=1), classify, [texts()] * 3, update="neighbour", **options, **dict.fromkeys(switches, True))
-    messages = [str(warning.message) for warning in caught if warning.category is wavelet.OptionWarning]
-    assert [message.partition("=True has no effect")[0] for message in messages] == switches
-    assert all(cause in message for message in messages)
+def test_skipping_that_a_budget_rules_out_gets_a_warning():
+    with pytest.warns(wavelet.OptionWarning, match="skip=True has no effect.*with a budget"):
+        train(Text(depth=1), classify, [texts()] * 3, update="neighbour", budget="1GiB", skip=True)
 
 
 @pytest.mark.filterwarnings("error::wavelet.OptionWarning")

@@ -134,7 +134,7 @@ def test_the_parts_of_a_batch_count_by_their_targets_under_either_schedule(optio
 
 
 def test_the_first_checks_run_once_for_all_waves():
-    with make(Text(depth=1), classify, update="neighbour", waves=3) as engine:
+    with make(Text(depth=1), classify, update="neighbour", waves=3, microbatches=2) as engine:
         engine.step(texts())
         first = engine.runtime.rehearsals.num_checks
         for _ in range(2):
@@ -159,7 +159,7 @@ def test_the_fast_path_has_all_threads_and_cores():
 
 def test_a_network_that_is_too_small_to_split_gets_the_kernels(monkeypatch):
     model, batches = convolutional(), list(map(images, range(4)))
-    monkeypatch.setattr(cost, "is_large", lambda *_: False)
+    monkeypatch.setattr("wavelet.engine.runner.context.BatchContext.is_tiny", True)
     found, schedules, _ = train(model, classify_images, batches, update="neighbour")
     assert all("fast convolutions" in schedule.rewritten for schedule in schedules), schedules
     assert_same_updates(model, found, serial(model, classify_images, [batches], "neighbour"))

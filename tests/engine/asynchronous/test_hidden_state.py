@@ -154,6 +154,7 @@ def in_place(mine, other):
 
 
 @pytest.mark.parametrize("write", [replace, in_place])
+@pytest.mark.filterwarnings("ignore:the batch is split")  # the write changes the loss too
 def test_a_forward_that_writes_a_parameter(write):
     """Each wave would have its own, or write what another one's backward reads."""
     model, data = Momentum(write), batches(4)

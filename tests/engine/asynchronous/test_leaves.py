@@ -61,7 +61,7 @@ def test_one_that_is_unfrozen_later_is_found():
 def test_tensors_that_the_loss_makes_are_fine():
     def penalised(model, batch):
         x = batch[0].clone().requires_grad_()
-        (gradient,) = torch.autograd.grad(model(x).square().mean(), x, create_graph=True)
+        (gradient,) = torch.autograd.grad(model(x).square().sum() / 10, x, create_graph=True)
         return loss(model, (x, batch[1])) + gradient.square().mean()
 
     model = mlp(depth=1)

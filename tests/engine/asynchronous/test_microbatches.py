@@ -41,6 +41,7 @@ def train(loss, rank, reentrant=None, **options):
 
 
 def compare(loss=next_token, rank=0, microbatches=3, **options):
+    options["skip"] = False  # so that the microbatches are trimmed
     wanted, whole_steps, whole, all_tokens = train(loss, rank, microbatches=1, **options)
     found, steps, schedule, tokens = train(loss, rank, microbatches=microbatches, **options)
     assert_close(found, wanted, 1e-6)
@@ -84,10 +85,9 @@ def test_trimming_can_be_turned_off():
 
 
 @pytest.mark.parametrize("options", [{}, NO_FAST_PATH], ids=["default", "no fast path"])
-@pytest.mark.parametrize("first", [0, 3])
-def test_a_loss_that_couples_samples_runs_whole_from_then_on(first, options):
+def test_a_loss_that_couples_samples_runs_whole(options):
     def coupled(model, batch):
-        return classify(model, batch) + (pooled(model, batch).var(0).mean() if step >= first else 0)
+        return classify(model, batch) + pooled(model, batch).var(0).mean()
 
     if options:  # a batch that is checked gets all threads, and another number of them rounds differently
         torch.set_num_threads(1)
@@ -97,11 +97,11 @@ def test_a_loss_that_couples_samples_runs_whole_from_then_on(first, options):
         with make(model, coupled, update="neighbour", microbatches=microbatches, **options) as engine:
             for step in range(5):
                 engine.step(texts(step))
-                assert (engine.schedule.microbatches > 1) == (microbatches != 1 and step < first)
+                assert engine.schedule.microbatches == 1
         found.append(models.trained_weights(model))
-    assert "statistics of the whole batch" in engine.schedule.reason
+    assert "couples its samples" in engine.schedule.reason
     assert (engine.schedule.computed < 1) == (not options)
-    assert_close(*found, 0 if options and not first else 1e-6)
+    assert_close(*found, 0 if options else 1e-6)
 
 
 def test_a_number_splits_batch_norm_with_a_warning():
@@ -115,7 +115,7 @@ def test_a_number_splits_batch_norm_with_a_warning():
 def resume(rank, size, update, folder, is_default):
     if size > 1 and is_default:
         schedule_as_large()
-    options = {} if is_default else {"skip": False, "audit": None}
+    options = {} if is_default else {"skip": False}
     found, checks = [], []
     for start in (0, 3):
         with (
@@ -127,18 +127,15 @@ def resume(rank, size, update, folder, is_default):
             for step in range(start, 6):
                 engine.step(texts(10 * step + rank, 12 + 2 * rank))
                 assert (engine.schedule.computed < 1) == is_default
-                if step == start and is_default:
-                    assert engine.schedule.audit.batch == start
                 if step == 2:
                     checkpoints.save(3, engine=engine)
-                    checks.append(engine.runtime.num_checks)
+                    checks.append(engine.runtime.rehearsals.num_checks)
         assert engine.schedule.trimmed
-        checks.append(engine.runtime.num_checks)
+        checks.append(engine.runtime.rehearsals.num_checks)
         found.append(models.trained_weights(model))
     models.assert_same(*found)
     until_saved, in_all, resumed = checks
-    first_audit = 1 if is_default else 0  # which each resumed run has
-    assert until_saved and resumed == in_all - until_saved + first_audit
+    assert until_saved and resumed == in_all - until_saved
 
 
 with_and_without_defaults = pytest.mark.parametrize("is_default", [True, False], ids=["default", "only trimming"])
@@ -180,7 +177,7 @@ def compare_on_ranks(rank, size, cases):
 def test_rules_and_strategies_train_the_same_on_two_ranks(every_nth):
     strategies = ("LocalSGD(period=2)", "DreamDDP(period=2, measure=False)", "DiLoCo(period=2)")
     cases = [
-        *({"exchange": each, "microbatches": None} for each in strategies),
+        *({"exchange": each, "microbatches": "auto"} for each in strategies),
         *({"update": rule, "exchange": "AllReduce(bucket_mb=0.001)", "microbatches": "auto"} for rule in RULES),
         {"update": "neighbour", "exchange": strategies[1]},
     ]

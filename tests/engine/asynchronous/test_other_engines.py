@@ -1,5 +1,7 @@
 """A loss may use a model that an asynchronous engine trains. Undoing a call of that loss must keep the drain."""
 
+from itertools import product
+
 import pytest
 import torch
 from torch import nn
@@ -24,9 +26,13 @@ def distilling_from(teacher):
     return loss
 
 
-@pytest.mark.parametrize("options", [{}, {"budget": "1GiB"}, {"update": "neighbour"}], ids=str)
-@pytest.mark.parametrize("is_training", [False, True])
+@pytest.mark.parametrize(
+    ("options", "is_training"),
+    [*product([{}, {"update": "neighbour"}], [False, True]), ({"budget": "1GiB"}, False)],
+    ids=str,
+)
 def test_a_student_finds_the_statistics_of_its_teacher(options, is_training):
+    """A budget's measurements would count in the statistics of a teacher that trains, since it is outside the model."""
     teacher, student, batches = convolutional(), convolutional(), list(map(images, range(NUM_ROUNDS)))
     trained = oracle.train(teacher, sgd, classify_images, batches, rule="delayed", waves=2)
     reference = convolutional().train(is_training)
@@ -77,7 +83,7 @@ def test_a_student_skips_padding_and_leaves_its_briefly_frozen_teacher_trainable
         for batch in map(texts, range(NUM_ROUNDS)):
             teaching.step(batch)
             learning.step(batch)
-            assert path_of(learning.schedule) == "split skipping", learning.schedule
+            assert path_of(learning.schedule) == "whole skipping", learning.schedule
             assert all(parameter.requires_grad for parameter in teacher.parameters())
             loss(reference, batch).backward()
             optimizer.step()

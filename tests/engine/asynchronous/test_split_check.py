@@ -43,6 +43,13 @@ def noisy(x):
     return x + 0.5 * torch.randn_like(x)
 
 
+def mixed_up(model, batch):
+    share, order = torch.rand(()), torch.randperm(len(batch[0]))
+    found = model(share * batch[0] + (1 - share) * batch[0][order])
+    first, second = (cross_entropy(found, labels) for labels in (batch[1], batch[1][order]))
+    return share * first + (1 - share) * second
+
+
 def summed(model, batch):
     return cross_entropy(model(batch[0]), batch[1], reduction="sum")
 
@@ -56,7 +63,6 @@ def summed(model, batch):
         lambda model, batch: noisy(model(noisy(batch[0]))).square().sum(),  # as of a VAE
         lambda model, batch: model(dropout(noisy(batch[0]))).square().sum(),
         lambda model, batch: (model(batch[0]) @ noisy(torch.eye(4))).square().sum(),  # weights that are drawn
-        lambda model, batch: mixed_up(model, batch, "sum"),
     ],
 )
 def test_a_loss_that_is_a_sum_is_refused(total):
@@ -122,7 +128,7 @@ def test_a_loss_that_writes_into_its_batch_does_so_in_a_copy():
     assert value == pytest.approx(first_update(scaling, (x, y), waves=1)[0])
 
 
-@pytest.mark.parametrize("loss_function", [and_more(by_class), contrastive, augmented])
+@pytest.mark.parametrize("loss_function", [mixed_up, contrastive, augmented])
 def test_a_loss_that_is_not_a_mean_over_samples_is_reported(loss_function):
     x, _ = batches(1, size=16)[0]
     with pytest.warns(UserWarning, match="its loss is not the mean of the losses of its microbatches") as told:
@@ -199,7 +205,7 @@ def test_a_mean_over_only_some_samples_is_reported_on_the_first_batch():
         mask = torch.arange(4) < lengths[:, None]
         return (model(x).square() * mask).sum() / mask.sum()
 
-    with pytest.warns(UserWarning, match="samples the gradient differs"):
+    with pytest.warns(UserWarning, match="couples its samples"):
         first_update(by_length, (*batches(1, size=16)[0], torch.tensor([4] * 3 + [3] * 5 + [2] * 4 + [1] * 4)))
 
 
@@ -214,24 +220,11 @@ class TimeFirst(nn.Module):
 
 
 @pytest.mark.parametrize(
-    ("model", "batch", "loss_function", "said"),
-    [
-        (small(), (torch.randn(16, 8), torch.zeros(16, dtype=torch.long)), and_more(by_class), "it has class weights"),
-        (small(), (torch.randn(16, 8), torch.tensor([-100, 1] * 8)), and_more(of_tokens), "leaves targets out"),
-        (TimeFirst(nn.LSTM(8, 4)), (torch.randn(9, 4, 8), torch.ones(9, 4).long()), of_tokens, "is time-major"),
-        (
-            TimeFirst(nn.MultiheadAttention(4, 2)),
-            (torch.randn(9, 3, 4), torch.ones(9, 3).long()),
-            of_tokens,
-            "is time-major",
-        ),
-    ],
-    ids=["class weights", "padding", "LSTM", "attention"],
+    ("layer", "width"), [(nn.LSTM(8, 4), 8), (nn.MultiheadAttention(4, 2), 4)], ids=["LSTM", "attention"]
 )
-def test_the_losss_operations_reveal_what_the_first_samples_hide(model, batch, loss_function, said):
-    """Of one class, or with as much padding in each half, or early in training, the gradients are the same."""
-    with pytest.warns(UserWarning, match=said):
-        first_update(loss_function, batch, model=model)
+def test_sequences_with_time_first_are_reported(layer, width):
+    with pytest.warns(UserWarning, match="time is the first dimension"):
+        first_update(of_tokens, (torch.randn(9, 4, width), torch.ones(9, 4).long()), model=TimeFirst(layer))
 
 
 @pytest.mark.parametrize(("size", "trains", "places"), [(16, True, 1), (16, False, 1), (16, True, 4), (24, True, 1)])
@@ -256,21 +249,13 @@ def test_sequences_with_samples_first_are_divided_in_silence(recwarn):
     assert not [str(warning.message) for warning in recwarn]
 
 
-def mixed_up(model, batch, reduction="mean"):
-    share, order = torch.rand(()), torch.randperm(len(batch[0]))
-    found = model(share * batch[0] + (1 - share) * batch[0][order])
-    first, second = (cross_entropy(found, labels, reduction=reduction) for labels in (batch[1], batch[1][order]))
-    return share * first + (1 - share) * second
-
-
 def diffusing(model, batch):
     times, noise = torch.randint(1, 9, (len(batch[0]),)), torch.randn_like(batch[0])
     return (model(batch[0] + times[:, None] * noise) - noise[:, :4]).square().mean()
 
 
-@pytest.mark.parametrize("loss_function", [mixed_up, diffusing])
-def test_a_mean_with_noise_is_divided_in_silence(recwarn, loss_function):
-    first_update(loss_function, batches(1, size=16)[0])
+def test_a_mean_with_noise_is_divided_in_silence(recwarn):
+    first_update(diffusing, batches(1, size=16)[0])
     assert not [str(warning.message) for warning in recwarn]
 
 

@@ -48,7 +48,7 @@ class BatchOutcome(NamedTuple):
             in_one_wave = schedule if is_joined else schedules.serial(schedule.microbatches, torch.get_num_threads())
             schedule = replace(in_one_wave, waves=1, reason=obstacle)
         if split.sides:
-            schedule = replace(schedule, trimmed=True, kept=split.kept())
+            schedule = replace(schedule, trimmed=True, kept=split.kept)
         if choice.inside is not None and choice.inside.ran:
             schedule = choice.inside.schedule()
             notes += (f"the budget needs microbatches inside {choice.inside.describe()}",)

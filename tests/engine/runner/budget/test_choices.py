@@ -75,7 +75,7 @@ def test_any_batch_fits_with_the_same_gradient(peak, size):
 @needs_second_wave
 def test_one_long_text_does_not_cost_the_short_ones_their_second_wave(peak):
     model, sizes = Text(width=64, depth=4), Log()
-    batch = joined([texts(0, 24, longest=40), texts(1, 1, longest=190, padding="none")])
+    batch = joined([texts(0, 24, longest=16), texts(1, 1, longest=190, padding="none")])
     sleeping(model.layers[0].attention, 1)
 
     def loss(model, batch):
@@ -97,7 +97,7 @@ def test_one_long_text_does_not_cost_the_short_ones_their_second_wave(peak):
 
 @needs_second_wave
 def test_the_timeline_draws_each_microbatch_at_its_own_size():
-    batch = joined([texts(0, 24, longest=40), texts(1, 1, longest=190, padding="none")])
+    batch = joined([texts(0, 24, longest=16), texts(1, 1, longest=190, padding="none")])
     with wavelet.Wavelet(Text(width=64, depth=4), None, next_token, budget=4 * MIB) as engine:
         events = engine.runtime.record()
         engine.backward(batch)

@@ -291,7 +291,7 @@ def test_each_call_is_recomputed_with_the_attributes_that_it_had(kind, microbatc
 
     layer.forward = forward
     with wavelet.Wavelet(model, None, loss, budget=8 * MIB, microbatches=microbatches) as engine:
-        assert_plain(engine, model, loss, batch_of(), path="whole" if microbatches else "inside")
+        assert_plain(engine, model, loss, batch_of(), path="whole" if microbatches else "inside trimmed")
     assert ("recomputed" if microbatches else "inside the model") in engine.schedule.reason
 
 

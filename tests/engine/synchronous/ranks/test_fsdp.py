@@ -29,8 +29,6 @@ def batch_of(rank, step, how=""):
 
 def model_for(how):
     model = Text(dropout=0.2 * (how == "dropout"), reentrant=False if how == "checkpointed" else None)
-    if how == "large":
-        model.unused = torch.nn.Linear(300, 300)
     return model
 
 
@@ -46,7 +44,7 @@ def train(rank, size, how):
     model = sharded(how)
     if how == "cast":
         warnings.filterwarnings("ignore", "microbatches=3 was asked for", wavelet.ScheduleWarning)
-    count = {"given": 2 + rank, "checkpointed": 2, "cast": 3, "whole": None}.get(how, "auto")
+    count = {"given": 2 + rank, "checkpointed": 2, "cast": 3, "whole": None}.get(how, 4)
     options = {"microbatches": count}
     with wavelet.Wavelet(model, torch.optim.SGD(model.parameters(), lr=0.3), next_token, **options) as engine:
         for step in range(STEPS):
@@ -63,8 +61,8 @@ def train(rank, size, how):
 def test_ranks_train_as_one_process_and_weights_travel_once():
     """There are three groups of weights. A whole batch gathers the two layers again for its backward."""
     once = True, [3, 3]
-    cases = {"auto": once, "given": once, "odd batch": once, "checkpointed": once, "no targets": once}
-    cases |= {"whole": (False, [5, 3]), "large": (False, [5, 3]), "cast": (False, [3, 9])}
+    cases = {"four": once, "given": once, "odd batch": once, "checkpointed": once, "no targets": once}
+    cases |= {"whole": (False, [5, 3]), "cast": (False, [3, 9])}
     for how, ranks in zip(cases, run_all(train, 2, [(each,) for each in cases]), strict=True):
         plain = model_for(how)
         optimizer = torch.optim.SGD(plain.parameters(), lr=0.3)

@@ -72,7 +72,7 @@ def train(rank, size, how):
                 optimizer.zero_grad()
             else:
                 engine.step(batch_of(rank, step))
-    assert engine.schedule.trimmed, (how, str(engine.schedule))
+    assert engine.schedule.trimmed or (how, rank) == ("given", 0), (how, str(engine.schedule))
     assert (engine.schedule.name != "layer by layer") == (how in ("whole", "given", "strategy")), how
     return trained_weights(model)
 

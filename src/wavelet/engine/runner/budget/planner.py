@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import gc
 import math
+import traceback
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
@@ -122,6 +123,7 @@ class BudgetPlanner:
                 if isinstance(error, CacheIsRead) and not (self._may_stop and self._keep_caches()):
                     raise
                 has_new_path = isinstance(error, NewPath)
+                traceback.clear_frames(error.__traceback__)  # they hold the activations, and the waves hold the error
             else:
                 self.inside.end_batch()
                 return result
