@@ -20,7 +20,7 @@ import torch
 from matplotlib.figure import Figure
 
 import wavelet
-from wavelet.engine.runner.attempts.gradient import BatchGradient
+from wavelet.engine.runner.gradient import BatchGradient
 from wavelet.jobs import FineTuning, load
 from wavelet.tools.report.machine import machine
 from wavelet.waves.backward import Backward
