@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import torch
 from torch import nn
 from torch.utils.weak import WeakIdKeyDictionary
 
@@ -31,6 +32,8 @@ class Adopter:
         """With ``savings`` bound, this is a `Scope`. A marked model keeps the options that the user has given it."""
         if marked is not None:
             return Claim(marked, savings)
+        if torch.jit.is_tracing():  # the trace would record each look at a weight
+            return None
         if module not in self._adopted:
             self._adopt(module)
         adopted = self._adopted[module]

@@ -210,6 +210,23 @@ def test_compiled_code_is_left_alone(summary, way):
     assert ("leaves compiled code alone" if way == "a function" else "since the model is compiled") in report
 
 
+class Recurrent(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.linear, self.lstm = nn.Linear(4, 4), nn.LSTM(4, 4)
+
+    def forward(self, x):
+        return self.lstm(self.linear(x))[0]
+
+
+@pytest.mark.parametrize("way", ["script", "trace"])
+def test_torchscript_may_be_the_first_to_call_a_model(way):
+    model, x = Recurrent().eval(), torch.ones(3, 2, 4)
+    with wavelet.patch():
+        found = (torch.jit.script(model) if way == "script" else torch.jit.trace(model, x))(x)
+    torch.testing.assert_close(found, model(x))
+
+
 def test_a_small_model_and_one_on_another_device_say_why_they_gain_nothing(summary, monkeypatch):
     with wavelet.patch():
         nn.Linear(4, 4, device="meta")(torch.ones(2, 4, device="meta"))

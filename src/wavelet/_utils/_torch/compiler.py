@@ -100,7 +100,7 @@ def is_itself_compiled(module: nn.Module) -> bool:
     """Whether the module itself was compiled, regardless of its submodules."""
     if module._compiled_call_impl is not None or isinstance(module, torch._dynamo.OptimizedModule):
         return True
-    forward = module.forward
+    forward = getattr(module, "forward", None)  # a scripted LSTM has only its overloads
     return hasattr(getattr(forward, "__func__", forward), "_torchdynamo_orig_callable")  # a method's lookup is slower
 
 
