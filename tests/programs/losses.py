@@ -80,7 +80,12 @@ SWAP = "swapped weights"
 OF_MODEL = ("forward hook", "gradient hook", "unfreezing", "freezing", "evaluation mode", SWAP)
 """Events between two steps."""
 SILENT = "mixup from a weight of zero"
-"""It runs the same lines before and after, so only ``audit=1`` sees it."""
+"""It runs the same lines before and after."""
+IN_CONTRACT = (
+    *("clipping", "penalty", "teacher", "logging", "new factor"),
+    *("forward hook", "gradient hook", "unfreezing", "freezing", "evaluation mode"),
+)
+"""The events that microbatches allow: they neither couple samples, nor read the padding, nor change any state."""
 
 
 class Totals(dict):
@@ -107,7 +112,7 @@ class Loss:
         self.logged = None
         self.habits = habits
         self.num_calls = 0
-        self.calls = Log()  # which no engine undoes
+        self.calls = Log()
         self.history = []
         self.generator = random.Random(0)
         self.center = torch.zeros((), dtype=torch.float64)

@@ -15,7 +15,7 @@ STEPS = 7
 TOLERANCES = {torch.float64: 1e-7, torch.float32: 2e-3}
 """Of each update. The two trainings drift apart by their rounding."""
 TOLERANCE_IN_16_BITS = 0.12
-"""Three times what an audit accepts, since a model this small does not average its rounding errors."""
+"""Three times the check's tolerance, since a model this small does not average its rounding errors."""
 OPTIONS = [
     *[{}] * 6,
     {"audit": 1},
@@ -58,17 +58,17 @@ class Program:
         swap = {losses.SWAP: seed // 8 % STEPS} if seed % 8 == 7 else {}
         if options.get("audit") == 1:
             known += [losses.SILENT] * 10
-        # Under a budget, side effects happen once for each microbatch, and a warning says so.
-        habits = [*losses.EDITS, *(() if "budget" in options else losses.SIDE_EFFECTS)]
+        may_split = "budget" in options or options.get("microbatches") == "auto"
+        habits = [*losses.EDITS, *(() if may_split else losses.SIDE_EFFECTS)]
         dtype = draw.choice(list(TOLERANCES))
         has_16_bits = dtype == torch.float32 and draw.random() < 0.3
         if has_16_bits:
             known = [event for event in known if event not in losses.UNSTABLE]
         shape = data.first_shape(draw, is_even=draw.random() < (0.5 if has_16_bits else 0.05))
         if shape.padding == "even" and draw.random() < 0.5:
-            options = {**options, "skip": False}  # or the first batch with much padding would be audited for skipping
+            options = {**options, "skip": False}
         drifts = draw.sample(list(data.DRIFTS), draw.randint(0, 2)) + ["uneven"] * (shape.padding == "even")
-        return cls(
+        program = cls(
             seed,
             objective,
             kinds=draw.choice(losses.OBJECTIVES[objective]),
@@ -83,6 +83,9 @@ class Program:
             batches_per_call=draw.choice([1, 1, 1, 1, 2, 3]),
             has_16_bits=has_16_bits,
         )
+        if may_split:
+            program.events = {event: step for event, step in program.events.items() if event in losses.IN_CONTRACT}
+        return program
 
     def batch_at(self, step):
         shape = self.shape
@@ -210,7 +213,7 @@ def compare_many(program):
     """Do the same for a program that gives the engine all batches of an update in one call."""
     count, is_step = program.batches_per_call, program.accumulate == 1
     options = {**program.options, "accumulate": count if is_step else 1}
-    if program.seed % 2:  # tiny models would otherwise be split wherever they can be
+    if program.seed % 2:  # or a convolutional network would not overlap its batches
         options = {"microbatches": 1, "skip": True} | options
     program = replace(program, accumulate=count, options=options)
     plain, ours = Training(program), Training(program)
@@ -241,7 +244,7 @@ def compare_many(program):
             for step, loss in zip(found, wanted, strict=True):
                 assert abs(step.loss - loss) <= tolerance * max(1, loss), where
             torch.testing.assert_close(ours.loss.state(), plain.loss.state(), rtol=2e-3, atol=2e-3, msg=where)
-            schedules += [step.schedule for step in found]
+            schedules.append(engine.schedule)
     return outcome_of(schedules)
 
 

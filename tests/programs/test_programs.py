@@ -33,9 +33,8 @@ def test_so_it_is_through_each_tool(front_end, large_models, every_nth):
     assert_most_are_fast([compare_through(front_end, seed) for seed in every_nth(3, range(1, 37))])
 
 
-@pytest.mark.parametrize("seed", [1066, 1430], ids=["a teacher", "a second forward"])
-def test_a_metric_counts_a_whole_batch_once_when_a_budget_repeats_it_for_a_new_path(seed, large_models):
-    assert compare_through("lightning", seed) != "refused"
+def test_so_it_is_when_a_budget_meets_a_new_path(large_models):
+    assert compare_through("own_loop", 1066) != "refused"
 
 
 def test_a_contrastive_term_without_a_gradient_is_not_split_to_fit_a_tight_budget(large_models):

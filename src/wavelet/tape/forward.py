@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 import torch
 
 from wavelet._utils._torch.ambient import has_usual_dispatch
+from wavelet._utils._torch.lookups import finish_updates
 from wavelet.tape.held import HeldTensor
 from wavelet.tape.learning import Experience
 from wavelet.tape.savings import Savings
@@ -84,6 +85,7 @@ class ForwardPass:
         """Run an operator on ordinary tensors, by the first handler that takes it, or else by torch."""
         handlers = _HANDLERS.get(func)
         if handlers is not None and has_usual_dispatch():
+            finish_updates(args)
             for handler in handlers:
                 if (result := handler(self, func, args, kwargs)) is not None:
                     return result

@@ -12,7 +12,7 @@ from torch.overrides import TorchFunctionMode
 
 from wavelet._utils._torch.ambient import dynamo_callback, never_compiled, without_function_mode
 from wavelet._utils._torch.dropped_arguments import with_dropped_arguments
-from wavelet._utils._torch.lookups import AwaitsUpdate
+from wavelet._utils._torch.lookups import AwaitsUpdate, finish_updates
 from wavelet.tape import dispatch  # noqa: F401  (it gives lazy tensors their operators)
 from wavelet.tape.forward import ForwardPass, here
 from wavelet.tape.images import dispatch as image_dispatch  # noqa: F401  (it does so for image tensors)
@@ -36,12 +36,9 @@ class ForwardMode(TorchFunctionMode):
             with self:
                 return COMPOSITES[func](*args, **(kwargs or {}))
         for kind in types:
-            if kind is not Tensor and issubclass(kind, AwaitsUpdate):
-                # The weight gets its own class back, so that a recomputation takes the same rule as this call.
-                kind.drain_engine()
-                types = tuple(other for other in types if other is not kind)
-        for kind in types:
             if kind is not Tensor and issubclass(kind, Substitute):
+                finish_updates(args)
+                types = tuple(other for other in types if not issubclass(other, AwaitsUpdate))
                 return kind.__torch_function__(func, types, args, kwargs)
         return self._forward.run(func, args, kwargs or {})
 

@@ -11,7 +11,7 @@ from torch import nn
 
 import wavelet
 
-from .program import NUM_AUDITED
+from .program import NUM_ALIKE
 from .uses import ramp
 
 _WITHOUT_GRAD = {"reentrant checkpoint"}
@@ -104,7 +104,7 @@ def train(side, options):
         wavelet.optimize(model, **options)
     logs, kernels = [], []
     for number, batch in enumerate(side.batches()):
-        is_late = number >= NUM_AUDITED * program.accumulate
+        is_late = number >= NUM_ALIKE * program.accumulate
         behaviour = draw.choice(behaviours) if is_late else _as_before
         batch["images"].requires_grad_(behaviour in (_saliency, _gradient_penalty))
         before = None if options is None else wavelet.savings(model).kernels

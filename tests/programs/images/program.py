@@ -8,8 +8,8 @@ import torch
 
 from . import losses, stages, uses
 
-NUM_AUDITED = 2
-"""The first update and the one after it are audited. Their batches are alike, and all that changes comes later."""
+NUM_ALIKE = 2
+"""The batches of the first updates are alike, and all that changes comes later."""
 _WRITING = {*uses.WRITES, "dropout in place", "SiLU in place", "ReLU in place"}
 _WRITABLE = {*stages.CONVOLUTIONS, *stages.NORMS, "stem"}
 """No backward needs the results of these."""
@@ -60,14 +60,14 @@ class Program:
         return any(name in names for name in _names_in(self.network))
 
     def late_large_steps(self):
-        """Return the steps after the audits whose batches are large enough for the kernels."""
-        late = range(NUM_AUDITED * self.accumulate, len(self.sizes))
+        """Return the later steps whose batches are large enough for the kernels."""
+        late = range(NUM_ALIKE * self.accumulate, len(self.sizes))
         return [step for step in late if self.sizes[step].images >= _MANY_IMAGES[0]]
 
     def batch_at(self, step, generator, dtype):
         size = self.sizes[step]
         images = torch.randn(size.images, size.height, size.width, 3, generator=generator).to(dtype).permute(0, 3, 1, 2)
-        is_late = step >= NUM_AUDITED * self.accumulate
+        is_late = step >= NUM_ALIKE * self.accumulate
         return {
             "images": images if self.channels_last == "inputs" else images.contiguous(),
             "classes": torch.randint(3, (size.images,), generator=generator),
@@ -88,7 +88,7 @@ def _sizes(draw, accumulate):
     first = Size(6, 4, 12, 12)
     changed = [size(1, 1), size(draw.randint(2, 4), draw.randint(1, 2)), size(draw.choice(_MANY_IMAGES), 1)]
     changed = draw.sample(changed, 2 if accumulate == 1 else 3)  # with the last batch, they fill whole updates
-    return [*[first] * NUM_AUDITED * accumulate, *changed, size(draw.choice(_MANY_IMAGES), 4)]
+    return [*[first] * NUM_ALIKE * accumulate, *changed, size(draw.choice(_MANY_IMAGES), 4)]
 
 
 def _network(draw):
@@ -100,7 +100,7 @@ def _network(draw):
         use = draw.choice(list(draw.choice(families)))
         network.insert(draw.randint(1, len(network)), use)
     if "BatchNorm" not in network and any(stage in uses.DROPOUTS for stage in network):
-        network.insert(1, "BatchNorm")  # which keeps batches whole, since microbatches draw other masks by design
+        network.insert(1, "BatchNorm")
     for wrappers, probability in ((["residual"], 0.4), (stages.CHECKPOINTS, 0.4), (stages.OBSERVERS, 0.4)):
         if draw.random() < probability:
             start = draw.randrange(1, len(network))

@@ -211,8 +211,8 @@ def _outcome_of_optimize(program, kernels):
 
 def _compare_on(dataset, front_end, program):
     """Return the schedules, the differences that float64 confirms, and the excuse if it had to be asked."""
-    # The fast dropout draws other masks by design. The engine has none in place.
-    has_fast_dropout = program.has_any({"dropout", "dropout in place"} if front_end == "optimize" else {"dropout"})
+    # The fast dropout draws other masks by design.
+    has_fast_dropout = program.has_any({"dropout", "dropout in place"})
     options = {"fast_dropout": False} if has_fast_dropout else {}
     plain = Training(program, dataset).run(front_end)
     ours = Training(program, dataset, plain).run(front_end, options)

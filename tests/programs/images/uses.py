@@ -1,7 +1,7 @@
 """What a user's code may do with feature maps between two layers.
 
 Each function takes the maps and the batch, and returns maps with as many channels. It is legal in any layout, but its
-result may depend on the layout. ``batch["num_dropped"]`` is zero while batches are audited, so that a lost write shows
+result may depend on the layout. ``batch["num_dropped"]`` is zero in the first batches, so that a lost write shows
 only later, without any new line of code.
 """
 

@@ -9,7 +9,7 @@ subclass. But nearly all code gets weights from ``module.weight`` or ``parameter
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any, ClassVar
 
@@ -49,6 +49,12 @@ def _install(stack: ExitStack) -> None:
     lend_attribute(stack, Optimizer, "state", _UpdatedState())
     lend_attribute(stack, Tensor, "__setattr__", _updating_assigned_value(Tensor.__setattr__))
     lend_attribute(stack, Tracer, "trace", _finishing_first(Tracer.trace))
+
+
+def finish_updates(operands: Iterable[object]) -> None:
+    """Give awaiting weights their own class back, so that an operator takes the rule that its recomputation will."""
+    for operand in operands:
+        _update(operand)
 
 
 def _update(value: object) -> None:

@@ -28,6 +28,7 @@ from wavelet.microbatches.microbatch import Microbatch
 from wavelet.microbatches.weighting import SUM
 from wavelet.model.loss import split_result
 from wavelet.tape.scopes import leave_alone, on_this_thread
+from wavelet.waves.memory.edges import is_watched
 
 SAMPLES_TO_TRY = 32
 LEAST_TO_NORMALIZE = 24
@@ -170,6 +171,9 @@ def _copied(model: nn.Module, options: Options, device: Device) -> Iterator[Repl
             replica = make_replicas(model, 1, options.replicate)[0]
             if options.compile:
                 vars(replica.model).pop("forward", None)  # the copied forward would still train the wave's weights
+            for module in replica.model.modules():
+                if is_watched(module):  # so would the gates of a plan
+                    del module.forward
             yield replica
     finally:
         random_state.restore()

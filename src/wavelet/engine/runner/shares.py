@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from wavelet.exchange.counts import REPORTED, SAMPLES
 from wavelet.microbatches.merging import merge_outputs
 from wavelet.microbatches.microbatch import Result
 from wavelet.microbatches.split import Split
@@ -110,7 +111,10 @@ class Shares:
 
     def reported(self) -> tuple[float | None, float | None]:
         """Return the ``"weight"`` and the targets of the whole batch, as the request's ``factor`` gets them."""
-        return total_of(self._weights), total_of([result.reported for result in self.results])
+        targets = [result.reported for result in self.results]
+        if self.finding is not None and (weighting := self.finding.weightings[0]) not in (REPORTED, SAMPLES):
+            targets = [result.microbatch.counts.get(weighting) for result in self.results]  # as of a masked mean
+        return total_of(self._weights), total_of(targets)
 
     def has_earlier_share(self) -> bool:
         """Whether any microbatch before the latest has counted."""

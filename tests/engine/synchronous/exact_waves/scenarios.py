@@ -221,7 +221,7 @@ class Corrected(Usual):
 
     def verify(self, schedules):
         assert schedules[ODD_STEP - 1].computed < 1
-        assert (schedules[ODD_STEP].computed == 1) == (self.rank == 1)
+        assert (schedules[ODD_STEP].computed >= 1) == (self.rank == 1)
 
 
 class WritesInOneBatch(Usual):

@@ -236,6 +236,7 @@ class BudgetPlanner:
         rows = rows_or_one(context)
         longest = sample_lengths(rows, context.sides).sum(1).argsort(descending=True, stable=True)[:2].tolist()
         blocks = recomputable(self._model.module)
+        in_one_block = 0.0
         for recomputed in ((), blocks):
             try:
                 per_sample = self.meter.activation_bytes(rows.select(longest), recomputed) / len(longest)
@@ -243,7 +244,8 @@ class BudgetPlanner:
                 if not may_be_due_to_samples(error):
                     raise
                 per_sample = math.inf  # the check meets the same error, and reports it
-            num_fitting = room / max(1, _BYTES_PER_SAVED_BYTE * per_sample)
+            num_fitting = room / max(1, _BYTES_PER_SAVED_BYTE * (per_sample + in_one_block))
+            in_one_block = per_sample / max(1, len(blocks))  # a recomputation holds these beside the saved inputs
             if num_fitting >= NUM_SAMPLES:
                 break
         return CheckLimit(int(min(NUM_SAMPLES, max(2, num_fitting))), partial(self.meter.recomputing, recomputed))
