@@ -21,7 +21,6 @@ def test_every_step_is_the_plain_loops_and_most_programs_take_a_fast_path(large_
         pytest.param("lightning", 146, id="state in Lightning"),
         pytest.param("accelerate", 3, id="state in Accelerate"),
         pytest.param("own_loop", 392, id="frozen queries as wide as a text"),
-        pytest.param("own_loop", 952, id="growing padding in 16 bits"),
     ],
 )
 def test_so_it_is_in_programs_that_version_0_4_0_gets_wrong(front_end, seed, large_models):

@@ -41,8 +41,8 @@ class Adopter:
 
     def state_of(self, module: nn.Module) -> ModelState | None:
         """Return the state of a module that has been adopted."""
-        adopted = self._adopted.get(module)
-        return adopted and adopted[0]
+        adopted: tuple[ModelState, str] | None = self._adopted.get(module)
+        return None if adopted is None else adopted[0]
 
     def _adopt(self, model: nn.Module) -> None:
         weights = list(model.parameters())

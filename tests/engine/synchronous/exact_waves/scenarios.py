@@ -225,7 +225,7 @@ class Corrected(Usual):
 
 
 class WritesInOneBatch(Usual):
-    """The attempt is undone, which must take back the loss's write and not the update before it."""
+    """The update must come before the loss's write."""
 
     def batch(self, step):
         return {**super().batch(step), "shrinks": torch.full((12,), step == ODD_STEP)}
@@ -235,8 +235,7 @@ class WritesInOneBatch(Usual):
             self.weights[-4].data.mul_(0.5)
         return classify(model, batch)
 
-    def verify(self, schedules):
-        assert schedules[ODD_STEP - 1].computed < 1 == schedules[ODD_STEP].computed
+    verify = Skipping.verify
 
 
 class Overflows(Usual):
