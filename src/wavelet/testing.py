@@ -14,8 +14,8 @@ __all__ = ["as_large_model"]
 def as_large_model() -> Iterator[None]:
     """Lift the size thresholds, so that a tiny model skips, gets the kernels and is split as the largest ones are.
 
-    Use it to test your loss on a miniature of your model. With ``microbatches="auto"``, batches get up to four. It makes
-    small models slower. It holds for all threads of this process, so each rank must enter it by itself.
+    Use it to test your loss on a miniature of your model. With ``microbatches="auto"``, batches get up to four. It
+    makes small models slower. It holds for all threads of this process, so each rank must enter it by itself.
 
     ```python
     with wavelet.testing.as_large_model(), wavelet.Wavelet(tiny_model, None, loss) as engine:

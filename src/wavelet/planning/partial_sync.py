@@ -1,12 +1,10 @@
-"""The deprecated planning functions of release ef82622: `partial_sync`, and how long an iteration waits for layers."""
+"""The deprecated planning function of release ef82622."""
 
 from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Iterable, Sequence
-from itertools import accumulate
-from typing import NamedTuple
+from collections.abc import Sequence
 
 from wavelet.exchange import partial_sync as successor
 from wavelet.exchange.choice import check_whole
@@ -41,40 +39,6 @@ def partial_sync(
     check_whole("period", period)
     check_times(backward_seconds, communication_seconds, after_seconds)
     return successor.partial_sync(sum(backward_seconds) + after_seconds, communication_seconds, period, fill=fill)
-
-
-class OtherWaits(NamedTuple):
-    """The seconds that one period waits if all layers are sent in every iteration, or once at its end."""
-
-    every_iteration: float
-    end_of_period: float
-
-
-def exposed_seconds(
-    backward_seconds: Sequence[float], communication_seconds: Sequence[float], layers: Iterable[int]
-) -> float:
-    """Return how long an iteration waits after its backward. All three arguments are in backward order.
-
-    Raises:
-        ValueError: the times are invalid, or a layer does not exist or is named twice.
-    """
-    check_times(backward_seconds, communication_seconds)
-    chosen, ready, free = sorted(layers), list(accumulate(backward_seconds)), 0.0
-    if len(set(chosen)) < len(chosen) or not set(chosen) <= set(range(len(ready))):
-        raise ValueError(f"name each layer at most once, by an index from 0 to {len(ready) - 1}.")
-    for layer in chosen:
-        free = max(free, ready[layer]) + communication_seconds[layer]
-    return max(0.0, free - ready[-1])
-
-
-def other_waits(
-    backward_seconds: Sequence[float], communication_seconds: Sequence[float], period: int, after_seconds: float = 0.0
-) -> OtherWaits:
-    """Return what a period would wait without partial synchronization, given what computes after each backward."""
-    check_whole("period", period)
-    check_times(backward_seconds, communication_seconds, after_seconds)
-    exposed = exposed_seconds(backward_seconds, communication_seconds, range(len(backward_seconds)))
-    return OtherWaits(period * max(0.0, exposed - after_seconds), float(sum(communication_seconds)))
 
 
 def check_times(backward_seconds: Sequence[float], communication_seconds: Sequence[float], *others: float) -> None:
