@@ -27,7 +27,6 @@ class Program:
     scaler: bool = False
     scheduler: bool = False
     flush: bool = False
-    deals: bool = False  # whether the loop puts an update's last batch into DEALT_ORDER
     only: tuple = ()  # the releases that have recorded it, if not all
 
 
@@ -76,9 +75,6 @@ ONE_RANK = {
         }
     ),
 }
-DEALT = {("0.1.0", f"synchronous{name}") for name in ("", "-accumulate-3", "-clipped", "-batch-norm")}
-"""The recordings whose release dealt the samples of an update's last batch to two waves, in `DEALT_ORDER`."""
-DEALT_ORDER = [0, 1, 4, 5, 8, 9, 2, 3, 6, 7, 10, 11]
 TWO_RANKS = {
     "all-reduce": Program({}, ("AllReduce", {})),
     "all-reduce-synchronous": Program(SYNCHRONOUS, ("AllReduce", {})),
@@ -145,10 +141,7 @@ def running(program, seed, rank=0):
 
     def train(steps):
         for _ in range(steps):
-            batch = next(batches)
-            if program.deals and engine.state_dict()["position"] + 1 == engine.accumulate:
-                batch = tuple(field[DEALT_ORDER] for field in batch)
-            engine.step(batch)
+            engine.step(next(batches))
         engine.drain()
         return copy.deepcopy({"model": made.model.state_dict(), "optimizer": made.optimizer.state_dict()["state"]})
 

@@ -1,7 +1,6 @@
 """What a release saved opens whole under the same program, and continues as it did in that release."""
 
 import warnings
-from dataclasses import replace
 from itertools import product
 
 import pytest
@@ -18,14 +17,6 @@ one_rank = pytest.mark.parametrize(
     ("version", "name"),
     [(version, name) for version in RELEASES for name in programs.names(programs.ONE_RANK, version)],
 )
-
-
-def program_of(version, name):
-    """Where a release split batches by itself, the program must now do that for the same dropout masks."""
-    program = programs.ONE_RANK[name]
-    if (version, name) not in programs.DEALT:
-        return program
-    return replace(program, deals=True, options={**program.options, "microbatches": 2})
 
 
 def assert_continues(folder, loaded, continued, rank=0):
@@ -46,7 +37,7 @@ def resume(rank, size, program, folder):
 @one_rank
 def test_a_checkpoint_continues(recordings, version, name):
     folder = recordings / version / "one-rank" / name
-    assert_continues(folder, *resume(0, 1, program_of(version, name), folder))
+    assert_continues(folder, *resume(0, 1, programs.ONE_RANK[name], folder))
 
 
 @one_rank
@@ -54,7 +45,7 @@ def test_a_state_dict_continues_and_survives_another_save(recordings, version, n
     folder = recordings / version / "one-rank" / name
     states, seen = torch.load(folder / "state.pt"), []
     for steps in (4, programs.MORE_STEPS - 4):
-        with programs.running(program_of(version, name), seed=steps) as (parts, train):
+        with programs.running(programs.ONE_RANK[name], seed=steps) as (parts, train):
             for key, part in parts.items():
                 part.load_state_dict(states[key])
             seen += [train(0), train(steps)]

@@ -6,8 +6,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-import torch
-
 from wavelet.batch import cost
 from wavelet.batch.arithmetic import Arithmetic
 from wavelet.batch.cost import Cost, elements_of
@@ -48,9 +46,8 @@ class Split(NamedTuple):
         return cls([Microbatch(batch, [], {})], reason, is_whole=True)
 
     @classmethod
-    def forced(cls, rows: Rows, count: int, reason: str) -> Split:
-        """Split in order and without a check, taking the loss for a mean over what it reports, or else over samples."""
-        groups = [group.tolist() for group in torch.arange(rows.size, device="cpu").tensor_split(count)]
+    def forced(cls, rows: Rows, groups: Sequence[list[int]], reason: str) -> Split:
+        """Split without a check, taking the loss for a mean over what it reports, or else over samples."""
         microbatches = [Microbatch(rows.select(group), group, {}) for group in groups]
         return cls(microbatches, reason, shares=[len(group) / rows.size for group in groups], is_reported=True)
 

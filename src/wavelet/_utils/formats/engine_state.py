@@ -79,4 +79,6 @@ def _without_verdicts(old: dict[str, Any]) -> dict[str, Any]:
     budget = (old.get("in_place") or {}).get("budget")
     budget = budget and {"bytes": budget["bytes"], "used": budget["used"], "measurements": None}
     state = {key: value for key, value in old.items() if key != "verdicts"}
-    return state | {"version": VERSION, "in_place": {"findings": {}, "budget": budget, "hints": []}}
+    # Version 4 dealt the last batch of an update to the waves that had had none, which decides the dropout masks.
+    dealt = 1 + -old["accumulate"] % old["waves"] if (old["version"], old["update"]) == (4, "synchronous") else 1
+    return state | {"version": VERSION, "in_place": {"findings": {}, "budget": budget, "hints": [], "dealt": dealt}}

@@ -16,6 +16,7 @@ from torch import Tensor
 from wavelet._utils.phases import Phase
 from wavelet._utils.text.warnings import ScheduleWarning, warn
 from wavelet.batch.rows import Rows
+from wavelet.batch.samples import shared_out
 from wavelet.devices import Device, move
 from wavelet.engine.common.options import Options
 from wavelet.engine.runner.choice import BatchChoice
@@ -54,6 +55,7 @@ class Chooser:
 
     Attributes:
         findings: What the checks have found, for each kind of batch.
+        num_dealt: The parts of each update's last batch in a run that began with state version 4, and otherwise 1.
         may_split: Whether any request may lead to microbatches.
     """
 
@@ -74,6 +76,7 @@ class Chooser:
         self.clock = clock
         self.scheduler = Scheduler(model, options, waves)
         self.findings: dict[str, Finding] = {}
+        self.num_dealt = 1
         self.may_split = options.tuning.asks_for_microbatches or options.memory_limit is not None
 
     def choose(self, context: BatchContext, limit: Callable[[], CheckLimit] = CheckLimit) -> BatchChoice:
@@ -81,7 +84,7 @@ class Chooser:
         if self.options.tuning.asks_for_microbatches:
             split = self.split(context, self.request(context, may_skip=True), limit)
         else:
-            split = Split.whole(context.batch)
+            split = Split.whole(context.batch) if self.num_dealt == 1 else self._dealt(context)
         return BatchChoice(split, self.scheduler.schedule(split, context.overlapped_bytes), self._switches)
 
     def request(self, context: BatchContext, *, may_skip: bool) -> SplitRequest:
@@ -132,6 +135,12 @@ class Chooser:
         """Restore what `state_dict` returned."""
         self.findings.clear()  # in place, since the runners of all replicas share them
         self.findings.update((kind, Finding.from_state(stored)) for kind, stored in state.items())
+
+    def _dealt(self, context: BatchContext) -> Split:
+        rows, is_last = context.rows, (context.number + 1) % self.options.settings.accumulate == 0
+        if not is_last or self.options.tuning.microbatches or isinstance(rows, str) or rows.size < 2 * self.num_dealt:
+            return Split.whole(context.batch)
+        return Split.forced(rows, shared_out(rows.size, self.num_dealt), "the loaded run has split its batches so")
 
     def _against_check(self, context: BatchContext, request: SplitRequest, rows: Rows) -> str:
         """Return a reason against splitting that holds whatever a check would show, or an empty string."""
@@ -216,7 +225,8 @@ class Chooser:
             f"{reason}. The gradient is the mean over the microbatches, and may differ from the whole batch's.",
             ScheduleWarning,
         )
-        return Split.forced(rows, possible, reason)
+        groups = [group.tolist() for group in torch.arange(rows.size, device="cpu").tensor_split(possible)]
+        return Split.forced(rows, groups, reason)
 
 
 def _raises_question(split: Split, context: BatchContext, request: SplitRequest) -> bool:

@@ -133,13 +133,19 @@ class Runner:
 
     def state_dict(self) -> dict[str, Any]:
         """Return what forwards have left in the model, and what decides how later batches are split."""
-        decisions = {"findings": self.chooser.state_dict(), "budget": self.planner and self.planner.state_dict()}
-        return {**self.counters.state_dict(), "in_place": decisions | {"hints": [self.fast_path.state_dict()]}}
+        decisions = {
+            "findings": self.chooser.state_dict(),
+            "dealt": self.chooser.num_dealt,
+            "budget": self.planner and self.planner.state_dict(),
+            "hints": [self.fast_path.state_dict()],
+        }
+        return {**self.counters.state_dict(), "in_place": decisions}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore what `state_dict` returned."""
         self.counters.load_state_dict(state)
         self.chooser.load_state_dict(state["in_place"]["findings"])
+        self.chooser.num_dealt = state["in_place"]["dealt"]
         for hints in state["in_place"]["hints"]:
             self.fast_path.load_state_dict(hints)
         if self.planner is not None and state["in_place"]["budget"]:
