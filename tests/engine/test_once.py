@@ -84,6 +84,19 @@ def test_a_resumed_run_has_the_same_bits_although_replays_pause_the_skipping():
     assert_same(found, wanted)
 
 
+def test_a_state_has_the_gradient_that_the_loop_has_added_to_an_open_update():
+    model, resumed = Text(), Text()
+    with wavelet.Wavelet(model, sgd(model), classify, accumulate=2) as engine:
+        model.words.weight.square().sum().backward()
+        engine.step(texts(0))
+        state = engine.state_dict()
+        engine.step(texts(1))
+    with wavelet.Wavelet(resumed, sgd(resumed), classify, accumulate=2) as engine:
+        engine.load_state_dict(state)
+        engine.step(texts(1))
+    assert_same(trained_weights(resumed), trained_weights(model))
+
+
 def test_an_open_engine_optimizes_its_model_outside_the_loss():
     model = Text()
     with wavelet.Wavelet(model, None, classify):

@@ -10,7 +10,7 @@ from torch.nn import functional as F
 import wavelet
 from tests.support.texts import WORDS, Text, assert_close, assert_plain, classify, gradients, next_token, pooled, texts
 
-from .engines import splitting
+from .engines import run_all, splitting
 
 
 def coupled(model, batch, strength):
@@ -230,3 +230,16 @@ def test_a_resumed_run_does_not_check_again():
         engine.load_state_dict(state)
         assert_plain(engine, model, next_token, texts(1), path="split trimmed")
     assert engine.runtime.rehearsals.num_checks == 0
+
+
+@pytest.mark.parametrize("num_labelled", [1, 2, 8, 15])
+def test_a_second_mean_over_a_few_labelled_samples_is_noticed(num_labelled):
+    def loss(model, batch):
+        inputs, classes, has_target = batch
+        scores = model(inputs)
+        return F.cross_entropy(scores, classes) + (scores[:, 0].square() * has_target).sum() / has_target.sum().clamp(1)
+
+    for seed in range(8):
+        torch.manual_seed(seed)
+        batch = torch.randn(16, 8), torch.randint(3, (16,)), (torch.randperm(16) < num_labelled).float()
+        run_all(torch.nn.Linear(8, 3), loss, [batch], "whole")

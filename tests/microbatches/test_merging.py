@@ -4,6 +4,7 @@ import pytest
 import torch
 from torch import nn
 
+import wavelet
 from tests.support.texts import WORDS, Text, assert_plain, classify, logits, next_token, pooled, texts
 
 from .engines import splitting
@@ -97,3 +98,20 @@ def test_an_output_that_was_zero_at_the_check_is_not_guessed_to_be_a_sum_or_a_me
         for limit in (0, rarest + 1, WORDS):  # noqa: B007
             step, plain = assert_plain(engine, model, loss, texts(), path={"split", "split skipping", "split trimmed"})
             assert float(step.outputs["hits"]) == pytest.approx(float(plain["hits"]))
+
+
+@pytest.mark.parametrize(
+    "metric",
+    [lambda hits: hits.float().mean().square(), lambda hits: (hits * torch.arange(1, len(hits) + 1)).max()],
+    ids=["square", "max"],
+)
+def test_an_output_that_was_zero_at_the_check_and_fits_no_rule_is_not_made_up(metric):
+    def loss(model, batch):
+        return {"loss": classify(model, batch), "metric": metric(batch["classes"] < limit)}
+
+    model, batch, limit = Text(), texts(size=24), 0
+    with splitting(model, loss, microbatches=2) as engine:
+        engine.backward(batch)
+        limit = WORDS // 2
+        with pytest.warns(wavelet.ScheduleWarning, match="'metric' cannot be put together"):
+            assert engine.backward(batch).outputs["metric"].shape == (2,)

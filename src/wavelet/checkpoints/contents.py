@@ -155,7 +155,7 @@ _PER_RANK_KEYS = (
     "in_place",
     "verdicts",
 )
-_PER_RANK_RULE_KEYS = ("gradients", "total", "share", "num_folded")
+_PER_RANK_RULE_KEYS = ("gradients", "total", "found", "share", "num_folded")
 """The per-rank keys in an update rule's state. They describe gradients that have not been exchanged yet."""
 
 

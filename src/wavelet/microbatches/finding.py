@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from torch import Tensor, nn
 
+from wavelet._utils.text.warnings import ScheduleWarning, warn
 from wavelet.batch.cost import Cost, elements_of
 from wavelet.batch.padding import Side, find_sides, needed_widths, sample_lengths, trim
 from wavelet.batch.rows import CannotSplit, Rows
 from wavelet.devices import Device
 from wavelet.microbatches.independence import (
     NUM_SAMPLES,
-    TOLERANCE_IN_16_BITS,
     Comparison,
+    Coupled,
     Forward,
     Inconclusive,
     compare,
@@ -24,7 +26,7 @@ from wavelet.microbatches.independence import (
 )
 from wavelet.microbatches.merging import MergeRules, are_ambiguous, learn_merge_rules
 from wavelet.microbatches.microbatch import Microbatch, Result
-from wavelet.microbatches.weighting import count, disagreement, num_empty_counts
+from wavelet.microbatches.weighting import count, disagreement, empty_counts, num_empty_counts_of_tokens
 
 MAX_CHECKS = 4
 """A check is repeated if its samples have left a question open, such as one about padding. Three more tries suffice."""
@@ -42,6 +44,7 @@ class Finding:
         sides: The padding that may be trimmed.
         untrimmed: The reason why no padding may be trimmed, or an empty string.
         min_rows: The fewest samples that a microbatch may have.
+        tolerance: The relative difference that is due to rounding.
         cost: The cost of a forward, from the first check that has passed.
         is_open: Whether the next batch should be checked, since no check has been decisive yet.
     """
@@ -52,6 +55,7 @@ class Finding:
     sides: list[Side] = field(default_factory=list)
     untrimmed: str = ""
     min_rows: int = 1
+    tolerance: float = 0.0
     cost: Cost | None = None
     is_open: bool = True
     num_checks: int = 0
@@ -104,6 +108,8 @@ class LossCheck:
             except CannotSplit as error:
                 errors.append(error)
                 untrimmed = "trimming would change the result" if trimmed else untrimmed
+                if not trimmed and isinstance(error, Coupled) and math.isfinite(error.difference):
+                    break  # other parts could only hide it
                 continue
             return replace(found, untrimmed="" if trimmed else untrimmed)
         if any(isinstance(error, Inconclusive) for error in errors):
@@ -130,21 +136,33 @@ class LossCheck:
         middle = len(numbers) // 2
         groups = list(map(of_same_width, (numbers, numbers[:middle], numbers[middle:])))
         whole, *halves = results_of(self.forward, self.model, self.device, groups)
-        try:
-            return learn_merge_rules(whole.outputs, halves, known.outputs, TOLERANCE_IN_16_BITS)
-        except CannotSplit:
-            return known.outputs
+        rules = dict(known.outputs)
+        for name in rules.keys() & whole.outputs.keys():
+            try:
+                rules |= learn_merge_rules({name: whole.outputs[name]}, halves, rules, known.tolerance)
+            except CannotSplit as error:
+                rules[name] = []
+                warn(f"{error}, so it has one value for each. Return sums, and combine them later.", ScheduleWarning)
+        return rules
 
     def _most_telling(self, lengths: Tensor, known: Finding) -> list[int]:
-        """Return the sample to run alone, and the one about which the remaining weightings disagree most.
+        """Return the sample to run alone, and those that set the weightings apart.
 
         The first is short, so that it has padding. It must have targets, or the other part would stand for the whole.
+        The others have a label that it lacks, or lack one that it has, so that two means with different counts show.
         """
         samples = [self._microbatch(self.rows, [index], ()) for index in range(self.rows.size)]
-        alone = min(lengths.argsort(stable=True).tolist(), key=lambda index: num_empty_counts(samples[index]))
-        if len(known.weightings) < 2:
-            return [alone]
-        return [alone, int(disagreement(samples, known.weightings).argmax())]
+        alone = min(lengths.argsort(stable=True).tolist(), key=lambda index: num_empty_counts_of_tokens(samples[index]))
+        chosen = [alone]
+        if len(known.weightings) > 1:
+            chosen.append(int(disagreement(samples, known.weightings).argmax()))
+        differences = [empty_counts(sample) ^ empty_counts(samples[alone]) for sample in samples]
+        while len(chosen) < NUM_SAMPLES - 1:
+            differences = [difference - differences[chosen[-1]] for difference in differences]
+            if not any(differences):
+                break
+            chosen.append(differences.index(max(differences, key=len)))
+        return chosen
 
     def _ways(self, few: Rows, sides: list[Side], min_rows: int) -> Iterator[tuple[list[Side], list[list[int]]]]:
         """Yield the sides to trim and the samples of each part, with the most useful way first."""
@@ -155,7 +173,6 @@ class LossCheck:
         for groups in groupings:
             if sides and any(map(any, self._microbatch(few, groups[0], sides).cuts)):
                 yield sides, groups
-        for groups in groupings:
             yield [], groups
 
     def _microbatch(self, few: Rows, indexes: list[int], sides: Sequence[Side]) -> Microbatch:
@@ -176,6 +193,7 @@ class LossCheck:
             weightings=weightings,
             outputs=outputs,
             sides=[side._replace(min_width=width) for side, width in zip(sides, widths, strict=True)],
+            tolerance=comparison.tolerance,
             min_rows=len(parts[0].microbatch.rows),
             cost=known.cost
             or Cost.of(comparison.counts, elements_of(whole.microbatch.batch), is_serial=comparison.is_serial),

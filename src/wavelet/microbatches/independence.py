@@ -54,7 +54,11 @@ Forward = Callable[[Any], tuple[Tensor, "float | None", Mapping[str, Any]]]
 
 
 class Coupled(CannotSplit):
-    """No weighting makes the parts add up to the whole."""
+    """No weighting makes the parts add up to the whole. The relative ``difference`` is infinite if a part is NaN."""
+
+    def __init__(self, difference: float) -> None:
+        super().__init__(f"the loss couples its samples: in parts, its result differs by {difference:.2g} of its size")
+        self.difference = difference
 
 
 class Inconclusive(CannotSplit):
@@ -226,7 +230,7 @@ def _matching_weightings(whole: _Trial, parts: Sequence[_Trial], tolerance: floa
         )
     least = min(differences.values())
     if least > tolerance:
-        raise Coupled(f"the loss couples its samples: in parts, its result differs by {least:.2g} of its size")
+        raise Coupled(least)
     limit = min(tolerance, max(_AS_GOOD * least, _NEGLIGIBLE))
     return [weighting for weighting, difference in differences.items() if difference <= limit]
 

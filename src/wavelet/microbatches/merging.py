@@ -97,8 +97,10 @@ def are_ambiguous(parts: Sequence[Result], rules: MergeRules) -> bool:
     for name, rules_by_leaf in rules.items():
         if any(len(leaf_rules) > 1 for leaf_rules in rules_by_leaf):
             with suppress(CannotSplit):
-                for first, *others in _results_by_leaf(name, parts, rules_by_leaf):
-                    if not all(is_close_leaf(other, first, _AGREEMENT) for other in others):
+                results = _results_by_leaf(name, parts, rules_by_leaf)
+                for leaf_rules, (first, *others) in zip(rules_by_leaf, results, strict=True):
+                    is_no_longer_same = _SAME in leaf_rules and len(others) + 1 < len(leaf_rules)
+                    if is_no_longer_same or not all(is_close_leaf(other, first, _AGREEMENT) for other in others):
                         return True
     return False
 

@@ -69,9 +69,14 @@ def _is_countable(tensor: Tensor) -> bool:
     return 1 <= tensor.dim() <= max_dims
 
 
-def num_empty_counts(microbatch: Microbatch) -> int:
-    """Return how many kinds of tokens a microbatch lacks altogether, as a text without any label lacks one."""
-    return sum(name.endswith(_AFTER_FIRST_COLUMN) and not number for name, number in microbatch.counts.items())
+def empty_counts(microbatch: Microbatch) -> set[str]:
+    """Return the weightings under which a microbatch counts for nothing, as one without any label does."""
+    return {weighting for weighting, number in microbatch.counts.items() if not number}
+
+
+def num_empty_counts_of_tokens(microbatch: Microbatch) -> int:
+    """Return how many of the `empty_counts` are of tokens."""
+    return sum(weighting.endswith(_AFTER_FIRST_COLUMN) for weighting in empty_counts(microbatch))
 
 
 def known_shares(microbatches: Sequence[Microbatch]) -> dict[str, list[float]]:

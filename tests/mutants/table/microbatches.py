@@ -136,16 +136,23 @@ MUTANTS = [
     Mutant(
         "check-telling-sample",
         FINDING,
-        "if len(known.weightings) < 2:",
-        "if True:",
+        "if len(known.weightings) > 1:",
+        "if False:",
         f"{GRADIENT}::test_a_single_sample_that_sets_two_weightings_apart_is_checked",
     ),
     Mutant(
         "check-sample-with-targets",
         FINDING,
-        "num_empty_counts(samples[index])",
+        "num_empty_counts_of_tokens(samples[index])",
         "0",
         f"{GRADIENT}::test_a_single_sample_that_sets_two_weightings_apart_is_checked",
+    ),
+    Mutant(
+        "check-rare-label",
+        FINDING,
+        "if not any(differences):",
+        "if True:",
+        f"{CHECK}::test_a_second_mean_over_a_few_labelled_samples_is_noticed",
     ),
     Mutant(
         "check-ambiguous-output",

@@ -76,11 +76,14 @@ class Accumulated:
         """Return the entries for the engine's state, in the form that all update rules share."""
         gradients = [self.gradients.get(id(parameter)) for parameter in parameters]
         total = [None if gradient is None else local(gradient) for gradient in gradients]
+        kept = {"gradients": [], "num_folded": [self.count], "total": total, "share": list(self.share())}
+        # What the user's loop has added to ``.grad`` belongs to the open update too.
+        found = [None if parameter.grad is None else local(parameter.grad) for parameter in parameters]
         return {
             "position": self.count,
             "unit": self.unit,
             "trained": [id(parameter) in self.trained for parameter in parameters],
-            "kept": {"gradients": [], "num_folded": [self.count], "total": total, "share": list(self.share())},
+            "kept": kept | {"found": found} if self.count else kept,
         }
 
     @classmethod
@@ -93,6 +96,8 @@ class Accumulated:
             id(parameter): None if saved is None else spread(saved, parameter)
             for parameter, saved in zip(parameters, kept["total"], strict=True)
         }
+        for parameter, saved in zip(parameters, kept.get("found", ()), strict=False):
+            parameter.grad = None if saved is None else spread(saved.clone(), parameter)
         trained_flags = state.get("trained", ())  # a state may lack them
         trained = {
             id(parameter) for parameter, was_trained in zip(parameters, trained_flags, strict=False) if was_trained
