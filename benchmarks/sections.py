@@ -61,7 +61,7 @@ SECTIONS = {
     "evaluation": "benchmarks/speed/evaluation/run.py DATA",
     **{
         f"whole_runs-{case}": f"benchmarks/speed/whole_runs/run.py DATA --cases {case}"
-        for case in ("classifier", "embeddings", "sft", "resnet")
+        for case in ("classifier", "own_loop", "embeddings", "sft", "resnet")
     },
     "host_time-jobs": "benchmarks/overhead/host_time/run.py DATA",
     "host_time-images": "benchmarks/overhead/host_time/run.py --images",

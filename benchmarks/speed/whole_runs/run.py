@@ -35,6 +35,7 @@ BF16 = ", bf16"
 """Follows a launcher's name in the name of a system whose script gets ``--bf16``."""
 MODELS = {
     "classifier": "sentence-transformers/all-MiniLM-L6-v2",
+    "own_loop": "sentence-transformers/all-MiniLM-L6-v2",
     "embeddings": "sentence-transformers/all-MiniLM-L6-v2",
     "sft": "HuggingFaceTB/SmolLM2-135M-Instruct",
     "resnet": "microsoft/resnet-18",
