@@ -35,10 +35,6 @@ def test_a_saved_run_resumes_twice(recordings, version, name, tmp_path):
     release = recordings / version
     folder = shutil.copytree(release / "train" / name, tmp_path / "run")
     expected, losses = read(release / "train" / f"{name}.json"), []
-    if (version, name) in programs.DEALT:  # Its dropout masks now fall on other samples, so the reference is today's.
-        once = shutil.copytree(folder, tmp_path / "once")
-        assert run([*programs.train_command(name, once, 16), "--json", f"{tmp_path}/once.json"]) == 0
-        expected["losses"] = read(tmp_path / "once.json")["losses"]
     for steps in (11, 16):
         assert run([*programs.train_command(name, folder, steps), "--json", f"{tmp_path}/{steps}.json"]) == 0
         result = read(tmp_path / f"{steps}.json")

@@ -411,7 +411,8 @@ def test_a_gpu_that_has_failed_does_not_hide_what_went_wrong(machine):
             raise ArithmeticError("this is what went wrong")
 
     def breaks(model, batch):
-        return Breaks.apply(loss(model, batch)) if model.training else loss(model, batch)
+        is_checked = not all(module.training for module in model.modules())  # as BatchNorm shows
+        return loss(model, batch) if is_checked else Breaks.apply(loss(model, batch))
 
     model = mlp(depth=1)
     with machine.on(machine.default):

@@ -19,7 +19,7 @@ from wavelet.devices.cuda import Cuda
 @pytest.mark.ci_cases("4-False", "64-True")
 @pytest.mark.parametrize("fast_attention", [False, True])
 @pytest.mark.parametrize("threads", [4, 16, 64])
-def test_padding_is_skipped_until_the_host_takes_longer_than_that_saves(threads, fast_attention):
+def test_padding_is_skipped_on_any_number_of_threads(threads, fast_attention):
     """It has the width of MiniLM, and lengths like those of Banking77."""
     torch.manual_seed(0)
     config = transformers.BertConfig(vocab_size=99, hidden_size=384, intermediate_size=1536, num_hidden_layers=2)
@@ -35,8 +35,8 @@ def test_padding_is_skipped_until_the_host_takes_longer_than_that_saves(threads,
         mock.patch("torch.set_num_threads"),
         wavelet.Wavelet(model, None, loss, fast_attention=fast_attention) as engine,
     ):
-        assert_plain(engine, model, loss, batch, path="whole skipping" if threads == 4 else "whole")
-    assert (engine.schedule.computed < 0.7) == engine.schedule.trimmed == (threads == 4)
+        assert_plain(engine, model, loss, batch, path="whole skipping")
+    assert engine.schedule.computed < 0.7
 
 
 def test_the_pool_stays_off_where_it_is_untested():

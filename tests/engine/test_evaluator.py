@@ -337,3 +337,13 @@ def test_a_model_without_weights_runs_as_it_is():
 def test_a_wrong_argument_is_named(arguments, message):
     with pytest.raises(ValueError, match=message):
         wavelet.Evaluator(*arguments)
+
+
+def test_an_evaluator_inside_the_plain_loops_loss_skips_nothing():
+    evaluator = wavelet.Evaluator(Text(depth=1).eval(), pooled)
+    with (
+        evaluator,
+        wavelet.Wavelet(Text(), None, lambda *call: F.mse_loss(pooled(*call), evaluator(call[1])), waves=1) as engine,
+    ):
+        engine.backward(texts())
+    assert evaluator.schedule.computed == 1

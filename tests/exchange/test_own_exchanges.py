@@ -29,10 +29,9 @@ CALLBACKS = {
     "listen": ("add_gradient_listener", (1, print)),
     "counts": ("loss_counts", ()),
     "embeddings": ("embedding_indexes", ()),
-    "correction": ("pending_correction", ()),
 }
 """For each callback, the method that corresponds to it and arguments for a call."""
-OPTIONAL = ("listen", "counts", "embeddings", "correction")
+OPTIONAL = ("listen", "counts", "embeddings")
 
 
 def setting_with(callbacks, weights=()):
@@ -54,7 +53,7 @@ def test_each_callback_and_its_method_reach_each_other(name):
 def test_optional_callbacks_keep_their_defaults():
     weight, heard = nn.Parameter(torch.ones(2)), []
     setting = Setting.of(setting_with({each: mock.Mock() for each in CALLBACKS if each not in OPTIONAL}, [weight]))
-    assert (setting.counts, setting.correction, setting.embeddings()) == (None, None, ())
+    assert (setting.counts, setting.embeddings()) == (None, ())
     assert (setting.early, setting.num_parts, setting.num_trajectories) == (True, 2, 1)
     setting.listen(0, heard.append)
     weight.sum().backward()

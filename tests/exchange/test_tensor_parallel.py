@@ -90,7 +90,7 @@ def assert_refusals(mesh):
         with pytest.raises(ValueError, match=f"tensor-parallel.*{remedy}"):
             wavelet.Wavelet(model, torch.optim.SGD(model.parameters()), next_token, **options)
     with pytest.raises(ValueError, match="the trainer's own tensor parallelism"):
-        ToolGradient(model, None, {}, ExitStack(), locate=None)
+        ToolGradient(model, None, {}, ExitStack())
 
     own_rank = init_device_mesh("cpu", (2, 1), mesh_dim_names=("data", "tensor"))["tensor"]
     with pytest.raises(ValueError, match=r"over 1 of 2 ranks.*fully_shard.*Alone\(\)"):

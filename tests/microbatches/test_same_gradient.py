@@ -210,6 +210,12 @@ def test_a_single_sample_that_sets_two_weightings_apart_is_checked():
     run_all(Text(), masked_next_token, [texts(prompts=True)], "split skipping")
 
 
+def test_a_sample_with_one_label_less_is_checked():
+    batch = texts(padding="none")
+    batch["labels"][5, 3] = -100
+    run_all(Text(), masked_next_token, [batch], "split", skip=False)
+
+
 def test_a_microbatch_without_targets_counts_for_nothing():
     batch = texts(1, longest=40)
     lengths = batch["attention_mask"].sum(1)

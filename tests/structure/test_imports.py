@@ -169,7 +169,7 @@ def test_no_object_of_the_default_path_sets_an_attribute_of_another(trees):
         if name.startswith(DEFAULT_PATH) and isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
         if node.attr not in ("grad", "data", "cell_contents")  # the user's tensors and variables
     }
-    owned = {"finding", "savings", "self.meter", "self._room"}
+    owned = {"finding", "savings", "self.chooser", "self.meter", "self._room"}
     assert owners == {"self", "ctx", *owned}  # autograd's functions keep their state in ctx
 
 

@@ -32,7 +32,8 @@ class Adopter:
         """With ``savings`` bound, this is a `Scope`. A marked model keeps the options that the user has given it."""
         if marked is not None:
             return Claim(marked, savings)
-        if torch.jit.is_tracing():  # the trace would record each look at a weight
+        # A trace would record each look at a weight.
+        if torch.jit.is_tracing():  # type: ignore[attr-defined, no-untyped-call]
             return None
         if module not in self._adopted:
             self._adopt(module)

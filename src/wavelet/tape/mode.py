@@ -37,8 +37,9 @@ class ForwardMode(TorchFunctionMode):
                 return COMPOSITES[func](*args, **(kwargs or {}))
         for kind in types:
             if kind is not Tensor and issubclass(kind, Substitute):
-                finish_updates(args)
-                types = tuple(other for other in types if not issubclass(other, AwaitsUpdate))
+                if len(types) > 1:
+                    finish_updates(args)
+                    types = [other for other in types if not issubclass(other, AwaitsUpdate)]
                 return kind.__torch_function__(func, types, args, kwargs)
         return self._forward.run(func, args, kwargs or {})
 

@@ -12,7 +12,7 @@ MUTANTS = [
         "engine/runner/fast_path.py",
         "on_this_thread(leave_alone if",
         "on_this_thread(partial(self._adopter(Switches()).claim, savings) if",
-        "tests/integrations/launcher/test_models.py::test_an_engine_of_the_scripts_has_the_same_bits[{'waves': 1}]",
+        "tests/engine/test_once.py::test_one_wave_alone_is_the_plain_loop_bit_for_bit",
     ),
     Mutant(
         "scope-of-engines-model",
@@ -26,7 +26,7 @@ MUTANTS = [
         "tape/scopes.py",
         "outer if outer is leave_alone else scope",
         "scope",
-        f"{EVALUATOR}::test_an_evaluator_inside_a_loss_gives_the_plain_result",
+        f"{EVALUATOR}::test_an_evaluator_inside_the_plain_loops_loss_skips_nothing",
     ),
     Mutant(
         "tape-shared-by-threads",

@@ -12,6 +12,7 @@ TESTS = "tests/microbatches"
 MODELS = f"{TESTS}/test_models.py"
 CHECK = f"{TESTS}/test_check.py"
 GRADIENT = f"{TESTS}/test_same_gradient.py"
+SHARED_MODEL = "tests/engine/synchronous/test_shared_model.py"
 
 MUTANTS = [
     Mutant(
@@ -138,7 +139,7 @@ MUTANTS = [
         FINDING,
         "if len(known.weightings) > 1:",
         "if False:",
-        f"{GRADIENT}::test_a_single_sample_that_sets_two_weightings_apart_is_checked",
+        f"{GRADIENT}::test_a_sample_with_one_label_less_is_checked",
     ),
     Mutant(
         "check-sample-with-targets",
@@ -180,7 +181,7 @@ MUTANTS = [
         BATCH_GRADIENT,
         "self._earlier.set_aside(graph.leaves.values())",
         "pass",
-        f"{GRADIENT}::test_the_earlier_gradients_of_all_trained_tensors_keep_their_scale",
+        f"{SHARED_MODEL}::test_tensors_outside_the_model_and_earlier_gradients_are_added_to",
     ),
     Mutant(
         "gradient-no-sync",

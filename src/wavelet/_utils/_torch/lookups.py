@@ -53,8 +53,9 @@ def _install(stack: ExitStack) -> None:
 
 def finish_updates(operands: Iterable[object]) -> None:
     """Give awaiting weights their own class back, so that an operator takes the rule that its recomputation will."""
-    for operand in operands:
-        _update(operand)
+    for kind in map(type, operands):
+        if issubclass(kind, AwaitsUpdate):
+            kind.drain_engine()
 
 
 def _update(value: object) -> None:

@@ -161,5 +161,7 @@ class Runner:
             obstacle = self.executor.run(choice.schedule, gradient)
         if savings.kernels["widened products"]:
             self._advice.give(has_seen_16_bits=True)
+        if self.model.is_tensor_parallel:
+            choice = choice._replace(notes=(*choice.notes, "a tensor-parallel model is left to torch"))
         self.report(BatchOutcome.of(choice, savings, obstacle))
         return gradient.shares
