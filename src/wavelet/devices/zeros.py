@@ -29,7 +29,11 @@ def unwritten_zeros_like(tensor: Tensor) -> Tensor:
 
 def resizable_zeros_like(tensor: Tensor) -> Tensor:
     """Like `unwritten_zeros_like`, for tensors that the user keeps. Torch can only resize memory from its allocator."""
-    zeros = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
+    return release_as_zeros_(torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu"))
+
+
+def release_as_zeros_(zeros: Tensor) -> Tensor:
+    """Fill a contiguous tensor on the CPU with zeros. On Linux its pages take no memory until they are written."""
     first = -zeros.data_ptr() % mmap.PAGESIZE  # other tensors may share the pages at both ends
     length = (zeros.nbytes - first) // mmap.PAGESIZE * mmap.PAGESIZE
     if sys.platform != "linux" or length <= 0:

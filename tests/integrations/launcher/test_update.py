@@ -9,6 +9,7 @@ from torch import nn
 from torch.optim import Adam, AdamW
 
 import wavelet
+from wavelet.integrations.launcher import update
 
 
 def train(make_optimizer, context, prepare=lambda model: model):
@@ -83,3 +84,41 @@ def test_a_backward_through_updated_weights_still_raises():
         Adam(model.parameters()).step()
         with pytest.raises(RuntimeError, match="modified by an inplace operation"):
             loss.backward()
+
+
+def train_table(make_optimizer, context):
+    """Return the weights and the optimizer's state after steps in which new rows keep coming."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Embedding(2**14, 256), nn.Linear(256, 1))
+    optimizer = make_optimizer(model.parameters())
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 2)
+    with context():
+        for number in range(4):
+            model(torch.arange(number, number + 9) * 7).square().mean().backward()
+            nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+            optimizer.step()
+            scheduler.step()
+            optimizer.zero_grad()
+    return model.state_dict(), optimizer.state_dict()
+
+
+@pytest.mark.parametrize(
+    ("make_optimizer", "expected_rows"),
+    [
+        (AdamW, [9, 10, 11, 12]),
+        (partial(AdamW, fused=True, amsgrad=True, maximize=True), [9, 10, 11, 12]),
+        (Adam, [9, 10, 11, 12]),
+        (partial(Adam, weight_decay=0.1), []),
+    ],
+    ids=["AdamW", "fused by the script", "Adam", "coupled decay"],
+)
+def test_a_large_table_is_updated_on_its_used_rows_with_the_fused_kernels_bits(
+    monkeypatch, make_optimizer, expected_rows
+):
+    num_rows = []
+    write_step = update.write_step
+    monkeypatch.setattr(update, "write_step", lambda *args: (num_rows.append(len(args[1])), write_step(*args)))
+    weights, state = train_table(partial(make_optimizer, fused=True), nullcontext)
+    our_weights, our_state = train_table(make_optimizer, wavelet.patch)
+    torch.testing.assert_close((our_weights, our_state["state"]), (weights, state["state"]), rtol=0, atol=0)
+    assert num_rows == expected_rows

@@ -59,7 +59,7 @@ MUTANTS = [
     Mutant(
         "launcher-fused-version",
         "integrations/launcher/update.py",
-        "torch.autograd.graph.increment_version(tensors[0])",
+        "torch.autograd.graph.increment_version(weights)",
         "pass",
         f"{UPDATE}::test_a_backward_through_updated_weights_still_raises",
     ),

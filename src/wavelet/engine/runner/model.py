@@ -20,6 +20,7 @@ from wavelet._utils._torch.modules import (
 from wavelet._utils._torch.processor import HALVES
 from wavelet._utils._torch.wrappers import gathered
 from wavelet._utils.attributes import replaced_attributes
+from wavelet.engine.optimizers.table_rows import LARGE_TABLE
 from wavelet.exchange.tensor_parallel import is_tensor_parallel
 from wavelet.exchange.transport.fsdp import is_sharded, reshard
 from wavelet.model.compiling import are_any_compiled, compiled_forward
@@ -27,9 +28,6 @@ from wavelet.model.module_tree import ModuleTree
 
 _MOSTLY_FROZEN = 0.25
 """With less than this part of the weights trained, their gradients are too little work to keep a wave busy."""
-LARGE_TABLE = 2**22
-"""The elements from which an embedding's used rows are handled apart. At this size, finding and updating 5% of the rows
-takes as long as the dense update."""
 
 
 class Model:

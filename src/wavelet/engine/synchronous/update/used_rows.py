@@ -1,10 +1,6 @@
 """Updates only the used rows of large embedding tables, with results that are bit-identical to the dense update's.
 
-Where a row's gradient and moments are zero, Adam leaves the row unchanged, and AdamW only decays its weights. So during
-the clipping and the step, the optimizer holds a small copy of the used rows in place of the table.
-
-Nothing is remembered about which rows those are. They are found anew in each update, so any state that was loaded or
-edited is respected. That is cheap, since the system maps all memory that was never written to one page of zeros.
+During the clipping and the step, the optimizer holds a small copy of the used rows in place of the table.
 
 For example, a task has used 2,200 of 250,037 rows. An update then passes once through the weights, for their decay,
 where the dense one would read and write the weights, the gradient and both moments. Only if the clipping norm is NaN do
@@ -26,13 +22,7 @@ from wavelet._utils._torch.tensors import is_plain_memory, storage_id
 from wavelet.devices.zeros import resizable_zeros_like
 from wavelet.engine.optimizers import members
 from wavelet.engine.optimizers.optimizer_step import FUSED, MOMENTS, is_fused
-
-_MAX_USED = 0.1
-"""The largest share of used rows. Copying it costs about as much as the dense update, and twice the share 50% more."""
-_NUM_SAMPLED = 256
-"""The rows sampled to find out cheaply whether too many are used, as in a table that is also the output layer."""
-_VECTOR = 16
-"""The most floats in a SIMD vector. Rows must be whole vectors, as the fused kernel may round a remainder otherwise."""
+from wavelet.engine.optimizers.table_rows import few_used_rows, write_step
 
 
 class UsedRowsOfTable(NamedTuple):
@@ -74,9 +64,7 @@ class UsedRowsOfTable(NamedTuple):
     def _write_back(self, copied: nn.Parameter, copied_state: dict[str, Any]) -> None:
         assert self.table.grad is not None
         assert copied.grad is not None
-        if decay := self.group["lr"] * self.group["weight_decay"]:
-            self.table.mul_(1 - decay)
-        self.table.index_copy_(0, self.rows, copied)
+        write_step(self.table, self.rows, copied, self.group)
         self.table.grad.index_copy_(0, self.rows, copied.grad)  # ``after_update`` may read the clipped gradient
         state = self.optimizer.state[self.table]
         for name, value in copied_state.items():
@@ -105,40 +93,10 @@ def find_used_rows(optimizer: Optimizer, tables: Sequence[nn.Parameter]) -> list
         member, group, position = places[0]
         if group["params"][position] is not table:
             continue
-        state = member.state.get(table, {})
-        tensors = [table.grad, *(state[name] for name in MOMENTS if name in state)]
-        if not all(_has_plain_rows(tensor, table) for tensor in (table, *tensors)):
+        if not (group["fused"] or is_fused(member, group)):  # a row's bits could depend on its position
             continue
-        if _only_decays_unused_rows(member, group) and (rows := _few_nonzero_rows(tensors)) is not None:
+        state = member.state.get(table, {})
+        companions = [table.grad, *(state[name] for name in MOMENTS if name in state)]
+        if (rows := few_used_rows(table, companions, group)) is not None:
             found.append(UsedRowsOfTable(table, rows, member, group, position))
     return found
-
-
-def _has_plain_rows(tensor: Tensor, table: Tensor) -> bool:
-    if not is_plain_memory(tensor) or tensor.dtype != torch.float32 or tensor.shape != table.shape:
-        return False
-    return tensor.is_contiguous() and tensor.dim() == 2 and tensor.size(1) % _VECTOR == 0
-
-
-def _only_decays_unused_rows(optimizer: Optimizer, group: dict[str, Any]) -> bool:
-    """Whether a step at most decays unused rows, and is fused, so that a row's bits do not depend on its position."""
-    if group["weight_decay"] and not group.get("decoupled_weight_decay"):  # Adam adds the decay to the gradient
-        return False
-    if group["eps"] < torch.finfo(torch.float32).tiny:  # zero would be divided by zero
-        return False
-    has_plain_numbers = all(isinstance(group[name], (int, float)) for name in ("lr", "weight_decay"))
-    return has_plain_numbers and (bool(group["fused"]) or is_fused(optimizer, group))
-
-
-def _few_nonzero_rows(tensors: Sequence[Tensor]) -> Tensor | None:
-    """Return the rows in which any of the tensors has a bit set, or None if those are too many or none."""
-    num_rows = len(tensors[0])
-    sampled = _are_nonzero([tensor[:: max(1, num_rows // _NUM_SAMPLED)] for tensor in tensors])
-    if sampled.sum() > _MAX_USED * len(sampled):
-        return None
-    rows = _are_nonzero(tensors).nonzero().flatten()
-    return rows if len(rows) else None
-
-
-def _are_nonzero(tensors: Sequence[Tensor]) -> Tensor:
-    return torch.stack([tensor.detach().view(torch.uint8).amax(1) for tensor in tensors]).any(0)
