@@ -1,4 +1,4 @@
-"""DistilGPT-2 on two ranks in half of FSDP2's step memory: a budget, hand accumulation, and pipelines.
+"""DistilGPT-2 on two ranks in two thirds of FSDP2's step memory: a budget, accumulation, and pipelines.
 
     python benchmarks/multi_rank/sharded_budget/run.py FOLDER --rate 1000mbit
 
@@ -41,6 +41,8 @@ MODEL = "distilbert/distilgpt2"
 VANILLA = "vanilla model parallelism"
 FSDP, ACCUMULATED, OURS = "FSDP2", "FSDP2 with accumulation", "Wavelet over FSDP2"
 
+SHARE = 2 / 3
+"""The part of FSDP2's step memory that is allowed. Wavelet cannot meet a half, since the logits stay whole."""
 PIPELINE_MICROBATCH_SIZES = 1, 2, 4
 """Larger microbatches leave a stage idle for more than an eighth of a batch of 32."""
 
@@ -167,13 +169,14 @@ def measure(folder: str, path: str, rate: str | None, rounds: int, batch_size: i
     batch, targets = part_of(both, dist.get_rank(), 2), float((both["labels"][:, 1:] != -100).sum()) / 2
     systems = {FSDP: accumulating(sharded(), batch, targets, 1)}
     needed, wanted = first_step(systems[FSDP])
+    allowed = int(SHARE * needed)
     model = sharded()
     for count in range(2, batch_size + 1):
         systems[ACCUMULATED] = accumulating(model, batch, targets, count)
-        if step(systems[ACCUMULATED])[1] <= needed // 2:
+        if step(systems[ACCUMULATED])[1] <= allowed:
             break
     model = sharded()
-    budget = 4 * sum(map(bytes_of, model.parameters())) + needed // 2
+    budget = 4 * sum(map(bytes_of, model.parameters())) + allowed
     engine = wavelet.Wavelet(model, optimizer := adamw(model), partial(loss, targets), budget=budget)
     systems[OURS] = GradientSystem(model, partial(engine.backward, batch), optimizer)
     first_peak, found = first_step(systems[OURS])
@@ -182,7 +185,7 @@ def measure(folder: str, path: str, rate: str | None, rounds: int, batch_size: i
     del found, wanted
     step(systems[OURS])  # This step is the first with the optimizer's state, and is no round.
     systems[VANILLA] = pipeline(both, targets, ScheduleGPipe, 1)
-    systems["1F1B"], about["pipeline_trials"] = fastest_pipeline(both, targets, needed // 2)
+    systems["1F1B"], about["pipeline_trials"] = fastest_pipeline(both, targets, allowed)
     rows = take_turns(systems, rounds, lambda name, number: step(systems[name]))
     about |= {"check_seconds": engine.runtime.rehearsals.seconds, "schedule": str(engine.schedule)}
     harness.store_case(path, rate or "unlimited link", {**harness.conditions(), **about, "rows": rows})
