@@ -57,20 +57,22 @@ def test_the_whole_runs_with_bf16_units(monkeypatch):
     monkeypatch.syspath_prepend(str(ROOT / "benchmarks"))
     script = importlib.import_module("speed.whole_runs.run")
     for suffix in "", script.BF16:
-        assert_published(script.table_of(script.RESULTS.with_name(script.harness.WITH_BF16_UNITS), suffix))
+        rows = script.table_of(script.RESULTS.with_name(script.harness.WITH_BF16_UNITS), suffix)
+        assert len(rows) == len(script.MODELS) + 1
+        assert_published(rows)
 
 
 def test_the_whole_runs(monkeypatch):
     monkeypatch.syspath_prepend(str(ROOT / "benchmarks"))
     script = importlib.import_module("speed.whole_runs.run")
     rows = script.table_of(script.RESULTS)
-    assert len(rows) == len(script.MODELS) + 1
     titles = {
         "`sft`": "TRL: SmolLM2-135M with LoRA",
         "`classifier`": "Trainer: a MiniLM classifier",
         "`embeddings`": "sentence-transformers: MiniLM",
         "`resnet`": "Lightning: ResNet-18",
     }
+    assert {name for name, *_ in rows} == {*titles, "Geometric mean"}
     for name, _, plain, ours, speed, _ in rows:
         row = f"| {titles.get(name, name)} | {plain} | {ours} | {speed.split()[0]}× |"
         assert " ".join(row.split()) in README.replace("*", "")
