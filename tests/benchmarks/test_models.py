@@ -18,7 +18,7 @@ sys.path.insert(0, str(Path(__file__).parents[2] / "benchmarks"))
 from helpers.families import NUM_SAMPLES, families
 from speed.models.run import gradient_error, reproducible
 
-WHOLE = ("ResNet", "U-Net", "MoCo", "weight and spectral", "compiled")
+WHOLE = ("ResNet", "MoCo", "weight and spectral", "compiled")
 """The families that couple samples, write state or are compiled. All others can be split, even if they draw noise."""
 
 

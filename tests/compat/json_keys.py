@@ -19,7 +19,7 @@ _BRIEFLY = ["--steps", "3", "--rounds", "1"]
 _ONE_ALLOCATOR = ["--allocators", "glibc"]
 COMMANDS = {
     "jobs": ["jobs"],
-    "train-budget": ["train", JOB, "--steps", "12", "--budget", "1GiB"],
+    "train-budget": ["train", JOB, "--steps", "12", "--budget", "1GiB", "--microbatches", "2"],
     "simulate-job": ["simulate", CLUSTER, JOB],
     "doctor": ["doctor"],
     "doctor-speed": ["doctor", "--speed", "--job", JOB],
@@ -35,8 +35,8 @@ COMMANDS = {
     **{f"{command}-{kind}": [command] for command in ("evaluate", "predict") for kind in ("texts", "images")},
 }
 WITHOUT_JSON = {"run"}
-RETIRED = {"check_seconds", "check_seconds_per_step", "check_share", "num_checks"}
-"""The keys that the changelog names as gone. They timed the checks of the default, which has none any more."""
+RETIRED = {"audit", "auditing", "check_seconds", "check_seconds_per_step", "check_share", "num_checks"}
+"""The keys that the changelog names as gone. They describe the checks of the default, which has none any more."""
 _CLASSIFIERS = {"texts": fine_tuning.text_classifier, "images": fine_tuning.image_classifier}
 
 

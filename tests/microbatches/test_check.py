@@ -8,7 +8,18 @@ from torch import nn
 from torch.nn import functional as F
 
 import wavelet
-from tests.support.texts import WORDS, Text, assert_close, assert_plain, classify, gradients, next_token, pooled, texts
+from tests.support.texts import (
+    WORDS,
+    Text,
+    assert_close,
+    assert_plain,
+    classify,
+    gradients,
+    masked_mean,
+    next_token,
+    pooled,
+    texts,
+)
 
 from .engines import run_all, splitting
 
@@ -243,3 +254,23 @@ def test_a_second_mean_over_a_few_labelled_samples_is_noticed(num_labelled):
         torch.manual_seed(seed)
         batch = torch.randn(16, 8), torch.randint(3, (16,)), (torch.randperm(16) < num_labelled).float()
         run_all(torch.nn.Linear(8, 3), loss, [batch], "whole")
+
+
+SAME_SHARES_BY_CHANCE = [32, 89, 118, 144, 159, 163]
+"""Seeds of batches whose first checked sample has a quarter of the samples, and also a quarter of the labels."""
+
+
+def with_few_labels(seed):
+    return texts(seed, 6 + seed % 12, longest=7 + seed % 5, prompts=True)
+
+
+@pytest.mark.parametrize("seed", SAME_SHARES_BY_CHANCE)
+def test_weightings_that_agree_by_chance_on_the_checked_samples_are_told_apart(seed):
+    assert run_all(Text(), masked_mean, [with_few_labels(seed)], {"split skipping"}).microbatches > 1
+
+
+def test_a_batch_stays_whole_if_the_checks_cannot_tell_the_weightings_apart(monkeypatch):
+    for module in ("microbatches.finding", "engine.runner.chooser"):
+        monkeypatch.setattr(f"wavelet.{module}.MAX_CHECKS", 1)
+    schedule = run_all(Text(), masked_mean, [with_few_labels(SAME_SHARES_BY_CHANCE[0])], "whole skipping")
+    assert "could not tell what the loss is a mean over" in schedule.reason

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, field, replace
+from functools import cached_property
 from typing import Any
 
 from torch import Tensor, nn
@@ -26,7 +27,7 @@ from wavelet.microbatches.independence import (
 )
 from wavelet.microbatches.merging import MergeRules, are_ambiguous, learn_merge_rules
 from wavelet.microbatches.microbatch import Microbatch, Result
-from wavelet.microbatches.weighting import count, disagreement, empty_counts, num_empty_counts_of_tokens
+from wavelet.microbatches.weighting import count, disagreement, do_agree, empty_counts, num_empty_counts_of_tokens
 
 MAX_CHECKS = 4
 """A check is repeated if its samples have left a question open, such as one about padding. Three more tries suffice."""
@@ -92,10 +93,26 @@ class LossCheck:
     max_samples: int = NUM_SAMPLES
 
     def run(self, known: Finding) -> Finding:
-        """Return what is known after this check. It can only narrow what an earlier one has allowed."""
+        """Return what is known after checking. That can only narrow what an earlier check has allowed.
+
+        The check is repeated while it rules out weightings, and those that are left differ for this batch's samples.
+        """
+        while True:
+            found = self._run_once(known)
+            is_final = found.refusal or found.num_checks >= MAX_CHECKS or found.weightings == known.weightings
+            if is_final or do_agree(self._samples, found.weightings):
+                return found
+            known = found
+
+    @cached_property
+    def _samples(self) -> list[Microbatch]:
+        return [self._microbatch(self.rows, [index], ()) for index in range(self.rows.size)]
+
+    def _run_once(self, known: Finding) -> Finding:
         sides = find_sides(self.rows.batch, self.padding_ids) if self.rows.is_aligned else []
         lengths = sample_lengths(self.rows, sides).sum(1)
-        few = self.rows.subset(samples_to_check(lengths, self.max_samples, self._most_telling(lengths, known)))
+        indexes = samples_to_check(lengths, self.max_samples, self._most_telling(lengths, known))
+        few = self.rows.subset(self._in_telling_order(indexes, known) if known.weightings else indexes)
         whole = self._microbatch(few, list(range(few.size)), ())
         known = replace(known, num_checks=known.num_checks + 1)
         may_trim = self.trims and known.untrimmed in ("", NO_PADDING_SEEN)
@@ -154,11 +171,12 @@ class LossCheck:
         The first is short, so that it has padding. It must have targets, or the other part would stand for the whole.
         The others have a label that it lacks, or lack one that it has, so that two means with different counts show.
         """
-        samples = [self._microbatch(self.rows, [index], ()) for index in range(self.rows.size)]
+        samples = self._samples
         alone = min(lengths.argsort(stable=True).tolist(), key=lambda index: num_empty_counts_of_tokens(samples[index]))
         chosen = [alone]
         if len(known.weightings) > 1:
-            chosen.append(int(disagreement(samples, known.weightings).argmax()))
+            gaps = [disagreement([samples[alone], sample], known.weightings).max() for sample in samples]
+            chosen.append(gaps.index(max(gaps)))
         differences = [empty_counts(sample) ^ empty_counts(samples[alone]) for sample in samples]
         while len(chosen) < NUM_SAMPLES - 1:
             differences = [difference - differences[chosen[-1]] for difference in differences]
@@ -167,13 +185,21 @@ class LossCheck:
             chosen.append(differences.index(max(differences, key=len)))
         return chosen
 
+    def _in_telling_order(self, indexes: list[int], known: Finding) -> list[int]:
+        """Rotate the samples if their parts happen to have the same shares under all weightings that are left.
+
+        For example, samples with 1, 3, 0 and 0 labels give the first a quarter of the samples and of the labels.
+        """
+        for start in range(len(indexes)):
+            rotated = indexes[start:] + indexes[:start]
+            parts = [self._microbatch(self.rows, group, ()) for group in _groupings(rotated, known.min_rows)[0]]
+            if not do_agree(parts, known.weightings):
+                return rotated
+        return indexes
+
     def _ways(self, few: Rows, sides: list[Side], min_rows: int) -> Iterator[tuple[list[Side], list[list[int]]]]:
         """Yield the sides to trim and the samples of each part, with the most useful way first."""
-        first, *others = range(few.size)
-        groupings = [[[first], others[::-1]]]  # in reverse, which breaks up any pairs that the loss relies on
-        if few.size >= 4:  # many losses fail for a single sample, as after a ``squeeze()``
-            groupings = [*groupings[min_rows - 1 :], [[others[-1], first], others[:-1]]]
-        for groups in groupings:
+        for groups in _groupings(range(few.size), min_rows):
             if sides and any(map(any, self._microbatch(few, groups[0], sides).cuts)):
                 yield sides, groups
             yield [], groups
@@ -202,6 +228,15 @@ class LossCheck:
             or Cost.of(comparison.counts, elements_of(whole.microbatch.batch), is_serial=comparison.is_serial),
             is_open=False,
         )
+
+
+def _groupings(samples: Sequence[int], min_rows: int) -> list[list[list[int]]]:
+    """Return the ways to divide the checked samples into two parts, with the most useful first."""
+    first, *others = samples
+    groupings = [[[first], others[::-1]]]  # in reverse, which breaks up any pairs that the loss relies on
+    if len(samples) >= 4:  # many losses fail for a single sample, as after a ``squeeze()``
+        groupings = [*groupings[min_rows - 1 :], [[others[-1], first], others[:-1]]]
+    return groupings
 
 
 def make_microbatch(rows: Rows, indexes: list[int], sides: Sequence[Side], padding_ids: Sequence[int]) -> Microbatch:

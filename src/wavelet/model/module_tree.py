@@ -76,7 +76,6 @@ class ModuleTree:
         self.buffers = BufferSlots(self.root)
         self._contents = None
         self._by_kind: dict[Any, list[Any]] = {}
-        self._above_embeddings = None
         self._is_scripted = not all(isinstance(table, dict) for table in self._tables())
         if not self._is_scripted:
             self._outline, self._members = self._read_tables()

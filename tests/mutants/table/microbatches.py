@@ -142,6 +142,13 @@ MUTANTS = [
         f"{GRADIENT}::test_a_sample_with_one_label_less_is_checked",
     ),
     Mutant(
+        "check-guessed-weighting",
+        "engine/runner/chooser.py",
+        "if _depends_on_guess(split):",
+        "if False:",
+        f"{CHECK}::test_a_batch_stays_whole_if_the_checks_cannot_tell_the_weightings_apart",
+    ),
+    Mutant(
         "check-sample-with-targets",
         FINDING,
         "num_empty_counts_of_tokens(samples[index])",

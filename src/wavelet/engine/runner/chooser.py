@@ -30,7 +30,7 @@ from wavelet.microbatches.merging import are_ambiguous
 from wavelet.microbatches.microbatch import Result
 from wavelet.microbatches.rehearsal import RehearsalClock
 from wavelet.microbatches.split import Split, SplitRequest
-from wavelet.microbatches.weighting import do_agree
+from wavelet.microbatches.weighting import disagreement, do_agree
 from wavelet.model.outputs import without_caches
 from wavelet.tape.forward import Switches
 from wavelet.waves.executor import without_autocast
@@ -174,6 +174,8 @@ class Chooser:
             split = self._allowed(context, request, rows, finding)
             if finding.weightings == earlier.weightings:  # another check would take the same samples
                 break
+        if _depends_on_guess(split):
+            return Split.whole(context.batch, "the checks could not tell what the loss is a mean over")
         return split
 
     def _check(
@@ -227,6 +229,13 @@ class Chooser:
         )
         groups = [group.tolist() for group in torch.arange(rows.size, device="cpu").tensor_split(possible)]
         return Split.forced(rows, groups, reason)
+
+
+def _depends_on_guess(split: Split) -> bool:
+    """Whether the weightings that the checks have left would give the microbatches clearly different shares."""
+    if split.finding is None or split.is_reported:
+        return False
+    return bool(disagreement(split.microbatches, split.finding.weightings).max() > split.finding.tolerance)
 
 
 def _raises_question(split: Split, context: BatchContext, request: SplitRequest) -> bool:
