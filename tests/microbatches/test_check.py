@@ -274,3 +274,10 @@ def test_a_batch_stays_whole_if_the_checks_cannot_tell_the_weightings_apart(monk
         monkeypatch.setattr(f"wavelet.{module}.MAX_CHECKS", 1)
     schedule = run_all(Text(), masked_mean, [with_few_labels(SAME_SHARES_BY_CHANCE[0])], "whole skipping")
     assert "could not tell what the loss is a mean over" in schedule.reason
+
+
+def test_a_sample_without_targets_does_not_hide_that_the_others_are_coupled():
+    batch = texts(prompts=True)
+    assert (batch["labels"][batch["attention_mask"].sum(1).argmin()] == -100).all()
+    schedule = run_all(Text(), lambda model, batch: next_token(model, batch).sqrt(), [batch], "whole skipping")
+    assert "couples its samples" in schedule.reason

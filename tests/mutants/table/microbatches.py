@@ -153,7 +153,7 @@ MUTANTS = [
         FINDING,
         "num_empty_counts_of_tokens(samples[index])",
         "0",
-        f"{GRADIENT}::test_a_single_sample_that_sets_two_weightings_apart_is_checked",
+        f"{CHECK}::test_a_sample_without_targets_does_not_hide_that_the_others_are_coupled",
     ),
     Mutant(
         "check-rare-label",
