@@ -278,6 +278,7 @@ def test_a_batch_stays_whole_if_the_checks_cannot_tell_the_weightings_apart(monk
 
 def test_a_sample_without_targets_does_not_hide_that_the_others_are_coupled():
     batch = texts(prompts=True)
+    batch["labels"][:, 0] = -100  # or a second check would be needed to tell two counts of labels apart
     assert (batch["labels"][batch["attention_mask"].sum(1).argmin()] == -100).all()
     schedule = run_all(Text(), lambda model, batch: next_token(model, batch).sqrt(), [batch], "whole skipping")
     assert "couples its samples" in schedule.reason
