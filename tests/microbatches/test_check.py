@@ -282,3 +282,12 @@ def test_a_sample_without_targets_does_not_hide_that_the_others_are_coupled():
     assert (batch["labels"][batch["attention_mask"].sum(1).argmin()] == -100).all()
     schedule = run_all(Text(), lambda model, batch: next_token(model, batch).sqrt(), [batch], "whole skipping")
     assert "couples its samples" in schedule.reason
+
+
+def test_a_capacity_that_only_the_whole_batch_exceeds_keeps_it_whole():
+    def with_capacity(model, batch):
+        chosen = F.one_hot(batch["classes"] % 2)
+        has_room = (chosen * chosen.cumsum(0)).sum(1) <= 4
+        return (classify(model, batch, reduction="none") * has_room).mean()
+
+    assert "counts across its samples" in run_all(Text(), with_capacity, [texts()], "whole skipping").reason

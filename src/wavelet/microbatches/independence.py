@@ -126,6 +126,9 @@ def compare(
             apart = [run(part) for part in parts]
             if rehearsal.has_communicated:
                 raise CannotSplit("the loss communicates with other ranks")
+            # A few samples may stay below a limit on such a total, which the whole batch exceeds.
+            if any(trial.noise.num_rows_summed != together.noise.num_rows_summed for trial in apart):
+                raise CannotSplit("the forward counts across its samples, as experts with a capacity do")
             if change := next(modules.changed_buffers(waits=True), None):
                 raise CannotSplit(f"the forward changes {change.name.strip('.')!r}")
             if versions != list(map(version_of, module.parameters())):

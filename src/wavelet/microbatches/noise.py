@@ -26,6 +26,7 @@ class ConstantNoise(TorchDispatchMode):
     Attributes:
         has_16_bits: Whether an operator has returned a 16-bit float.
         has_kinks: Whether an activation or a pooling has a derivative that jumps.
+        num_rows_summed: The rows of all matrices down which a running total was taken.
     """
 
     supports_higher_order_operators = True
@@ -35,6 +36,7 @@ class ConstantNoise(TorchDispatchMode):
         self.counts = OperatorCounts()
         self.has_16_bits = False
         self.has_kinks = False
+        self.num_rows_summed = 0
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
@@ -48,6 +50,8 @@ class ConstantNoise(TorchDispatchMode):
         self.counts.add(name, args, made)
         self.has_16_bits |= any(tensor.dtype in HALVES for tensor in made)
         self.has_kinks |= name.startswith(_WITH_KINKS)
+        if name == "cumsum" and args[0].dim() > 1 and args[1] % args[0].dim() == 0:
+            self.num_rows_summed += len(args[0])
         return result
 
 

@@ -149,6 +149,13 @@ MUTANTS = [
         f"{CHECK}::test_a_batch_stays_whole_if_the_checks_cannot_tell_the_weightings_apart",
     ),
     Mutant(
+        "check-capacity",
+        INDEPENDENCE,
+        "trial.noise.num_rows_summed != together.noise.num_rows_summed",
+        "False",
+        f"{CHECK}::test_a_capacity_that_only_the_whole_batch_exceeds_keeps_it_whole",
+    ),
+    Mutant(
         "check-sample-with-targets",
         FINDING,
         "num_empty_counts_of_tokens(samples[index])",
