@@ -269,6 +269,12 @@ def test_weightings_that_agree_by_chance_on_the_checked_samples_are_told_apart(s
     assert run_all(Text(), masked_mean, [with_few_labels(seed)], {"split skipping"}).microbatches > 1
 
 
+def test_the_first_check_tells_them_apart_even_if_the_microbatches_do_not(monkeypatch):
+    """A budget cuts the microbatches again, and ranks are weighted by the same count."""
+    monkeypatch.setattr("wavelet.engine.runner.chooser._raises_question", lambda *_: False)
+    run_all(Text(), masked_mean, [with_few_labels(SAME_SHARES_BY_CHANCE[0])], "split skipping")
+
+
 def test_a_batch_stays_whole_if_the_checks_cannot_tell_the_weightings_apart(monkeypatch):
     for module in ("microbatches.finding", "engine.runner.chooser"):
         monkeypatch.setattr(f"wavelet.{module}.MAX_CHECKS", 1)

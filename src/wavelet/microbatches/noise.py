@@ -50,9 +50,15 @@ class ConstantNoise(TorchDispatchMode):
         self.counts.add(name, args, made)
         self.has_16_bits |= any(tensor.dtype in HALVES for tensor in made)
         self.has_kinks |= name.startswith(_WITH_KINKS)
-        if name == "cumsum" and args[0].dim() > 1 and args[1] % args[0].dim() == 0:
-            self.num_rows_summed += len(args[0])
+        if name == "cumsum":
+            self.num_rows_summed += _num_rows_summed(*args[:2])
         return result
+
+
+def _num_rows_summed(tensor: Tensor, dim: int) -> int:
+    """Count the rows of a ``cumsum`` down a matrix. One along a vector mostly turns lengths into offsets."""
+    is_down_matrix = tensor.dim() > 1 and dim % tensor.dim() == 0
+    return len(tensor) if is_down_matrix else 0
 
 
 def _without_noise(func: Any, name: str, args: Any, kwargs: dict[str, Any]) -> Any:

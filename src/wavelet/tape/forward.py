@@ -85,7 +85,7 @@ class ForwardPass:
         """Run an operator on ordinary tensors, by the first handler that takes it, or else by torch."""
         handlers = _HANDLERS.get(func)
         if handlers is not None and has_usual_dispatch():
-            finish_updates(args)
+            finish_updates(args)  # so that the operator takes the same rule now as in a recomputation
             for handler in handlers:
                 if (result := handler(self, func, args, kwargs)) is not None:
                     return result

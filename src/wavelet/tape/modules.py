@@ -222,7 +222,9 @@ def _call_torchs_encoder(original: _Call, module: nn.Module, args: Any, kwargs: 
 
 def _call_gelu(original: _Call, module: nn.Module, args: Any, kwargs: Any) -> Any:
     is_only_counted = getattr(module.forward, "may_be_bypassed", False) and not has_any_hooks(module)  # by a budget
-    if len(args) != 1 or kwargs or not (is_only_counted or _is_unobserved(module)) or not args[0].is_floating_point():
+    is_usual_call = len(args) == 1 and not kwargs
+    may_bypass = is_only_counted or _is_unobserved(module)
+    if not (is_usual_call and may_bypass and args[0].is_floating_point()):
         return original(module, *args, **kwargs)
     assert here.forward is not None
     here.forward.savings.kernels["fused GELU"] += 1

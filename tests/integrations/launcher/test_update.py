@@ -122,3 +122,11 @@ def test_a_large_table_is_updated_on_its_used_rows_with_the_fused_kernels_bits(
     our_weights, our_state = train_table(make_optimizer, wavelet.patch)
     torch.testing.assert_close((our_weights, our_state["state"]), (weights, state["state"]), rtol=0, atol=0)
     assert num_rows == expected_rows
+
+
+def test_the_pages_of_a_large_tables_two_moments_are_released_once(monkeypatch):
+    shapes = []
+    release = update.release_as_zeros_
+    monkeypatch.setattr(update, "release_as_zeros_", lambda moment: shapes.append(release(moment).shape))
+    train_table(AdamW, wavelet.patch)
+    assert shapes == [(2**14, 256)] * 2

@@ -16,7 +16,7 @@ MUTANTS = [
     Mutant("exact-lookups", "engine/synchronous/core.py", "self.overlapping.pending.watch_lookups()", "pass", HAZARDS),
     Mutant("exact-views", OBSTACLES, "not is_only_user_of_storage(tensor) or ", "", HAZARDS),
     Mutant("exact-handlers", PENDING, "with interrupts_later(), self._lock:", "with self._lock:", HANDLER),
-    Mutant("exact-state", LOOKUPS, "            _update(weight)\n", "            pass\n", HAZARDS),
+    Mutant("exact-state", LOOKUPS, "            finish_updates([weight])\n", "            pass\n", HAZARDS),
     Mutant("exact-assigned-data", LOOKUPS, 'if name == "data":', "if False:", HAZARDS),
     Mutant("exact-optimizer", OBSTACLES, "type(member) not in SEPARABLE", "False", HAZARDS),
     Mutant("exact-hook", OBSTACLES, "has_observed_step(member)", "False", HAZARDS),

@@ -52,7 +52,7 @@ MUTANTS = [
     Mutant(
         "launcher-fused-strides",
         "integrations/launcher/update.py",
-        " and suits_fused_kernel(*group)",
+        " and suits_fused_kernel(*own)",
         "",
         f"{UPDATE}::test_complex_weights_and_those_with_gaps_keep_torchs_loop",
     ),

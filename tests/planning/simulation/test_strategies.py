@@ -10,6 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as some
 
 from tests.planning.simulation.clusters import PAIR, TWO, reference
+from tests.support.chains import chain_of_parts
 from wavelet.exchange import EASGD, SSDSGD, Gossip, LocalSGD, ParameterServer, ParzenSGD, partial_sync
 from wavelet.planning.simulation.cluster import Cluster, Link
 from wavelet.planning.simulation.comparison import simulate_strategy, to_take
@@ -17,7 +18,7 @@ from wavelet.planning.simulation.dag import SimulatedBucket, make_buckets
 from wavelet.planning.simulation.events import happen
 from wavelet.planning.simulation.layers import SHARED, Layers
 from wavelet.planning.simulation.strategies import dream, local, naive, of_exchange, wait_free, waves
-from wavelet.waves.memory.interlock import Chain, Interlock
+from wavelet.waves.memory.interlock import Interlock
 from wavelet.waves.memory.profile import NO_CONTENTION, Contention
 from wavelet.waves.memory.seconds import seconds_per_batch
 
@@ -234,7 +235,7 @@ def test_waves_without_a_network_are_those_of_one_device(data):
     contention = data.draw(some.builds(Contention, some.floats(1, 3), some.floats(1, 3)))
     positions = [sorted(data.draw(some.integers(0, count + 1)) for _ in range(count)) for _ in range(num_waves - 1)]
     interlock = Interlock(tuple(zip(*positions, strict=True)) if positions else ((),) * count)
-    chain = Chain.of_parts(
+    chain = chain_of_parts(
         [0] * count, [0] * count, forward_seconds=forward, backward_seconds=backward, update_seconds=update
     )
     layers = Layers(forward, backward, (1.0,) * count, update=update, contention=contention)

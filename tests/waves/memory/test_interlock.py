@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from wavelet.waves.memory.interlock import Chain, Interlock, least_budget
+from tests.support.chains import chain_of_parts
+from wavelet.waves.memory.interlock import Interlock, least_budget
 from wavelet.waves.memory.search import best_interlock, interlock_between
 from wavelet.waves.memory.seconds import seconds_per_batch
 
@@ -32,7 +33,7 @@ def chains(draw, max_blocks=4, min_blocks=1):
         "backward_seconds": (2.0,) * num_blocks,
         "update_seconds": draw(st.sampled_from([0.0, 1.0])),
     }
-    return Chain.of_parts(**parts, **seconds), parts
+    return chain_of_parts(**parts, **seconds), parts
 
 
 def walk(parts, table, earlier=None):
@@ -140,7 +141,7 @@ def test_three_waves_fit_and_no_entry_can_be_lowered(drawn, ratio):
 def test_three_waves_on_a_long_chain_fit_too():
     """Searched in groups of blocks: the bound holds for the table of blocks, of which every state is looked at."""
     saved = [3, 1, 4, 1, 5, 9, 2, 6, 5, 3, 5, 8, 9, 7, 9, 3, 2]
-    chain = Chain.of_parts(saved, [1] * 17, backward_transient=[2, 7] * 8 + [2], forward_seconds=(1.0,) * 17)
+    chain = chain_of_parts(saved, [1] * 17, backward_transient=[2, 7] * 8 + [2], forward_seconds=(1.0,) * 17)
     for ratio in (1.0, 1.4, 2.2):
         budget = int(chain.peak * ratio)
         found = best_interlock(chain, 3, budget)
@@ -150,7 +151,7 @@ def test_three_waves_on_a_long_chain_fit_too():
 
 def uniform(num_blocks, ratio):
     """Forward 1 unit and backward 2 in all, no gradients: as the interlock of a budget of ``ratio`` batches."""
-    chain = Chain.of_parts(
+    chain = chain_of_parts(
         (1,) * num_blocks,
         (0,) * num_blocks,
         forward_seconds=(1 / num_blocks,) * num_blocks,
@@ -172,10 +173,10 @@ def test_one_wave_takes_forward_and_backward():
 
 def test_the_naive_rules_counterexamples():
     """What gradients grow to while activations shrink, and what two waves hold that only wait for backward."""
-    growing = Chain.of_parts((1, 1), (0, 3))
+    growing = chain_of_parts((1, 1), (0, 3))
     assert least_budget(growing, Interlock(((0,), (0,)))) == 8
     assert least_budget(growing, best_interlock(growing, 2, 5)) <= 5
-    waiting = Chain.of_parts((2, 2), (1, 1))
+    waiting = chain_of_parts((2, 2), (1, 1))
     assert waiting.peak == 4
     assert least_budget(waiting, Interlock(((2,), (2,)))) == 6
     assert least_budget(waiting, best_interlock(waiting, 2, 4)) == 4
@@ -183,7 +184,7 @@ def test_the_naive_rules_counterexamples():
 
 def test_a_budget_below_one_batch_is_refused():
     with pytest.raises(ValueError, match="one batch alone needs 4 bytes"):
-        best_interlock(Chain.of_parts((2, 2), (0, 0)), 2, 3)
+        best_interlock(chain_of_parts((2, 2), (0, 0)), 2, 3)
 
 
 @pytest.mark.parametrize("entries", [(), ((0,), (0, 0)), ((3,), (2,)), ((0,), (4,)), ((-1,), (0,))])

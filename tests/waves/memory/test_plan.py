@@ -2,10 +2,11 @@
 
 import pytest
 
+from tests.support.chains import chain_of_parts
 from wavelet.batch.shapes import fits
 from wavelet.waves.memory.budget import Budget
 from wavelet.waves.memory.costs import SMALL_BYTES, contention_under
-from wavelet.waves.memory.interlock import Chain, Interlock
+from wavelet.waves.memory.interlock import Interlock
 from wavelet.waves.memory.plan import BudgetError, Plan, make_plan
 from wavelet.waves.memory.profile import NO_CONTENTION, Contention, Profile, Smaller, Timing
 from wavelet.waves.memory.recorders import BlockBytes, BlockSeconds
@@ -142,7 +143,7 @@ def test_a_plan_whose_table_was_changed_to_allow_more_is_refused():
 
 def test_contention_slows_work_beside_work_alone():
     """One block, freely: forward 1 s and backward 2 s; beside each other 1.5 and 1.25 times as long."""
-    chain = Chain.of_parts((1,), (0,), forward_seconds=(1.0,), backward_seconds=(2.0,))
+    chain = chain_of_parts((1,), (0,), forward_seconds=(1.0,), backward_seconds=(2.0,))
     free = Interlock(((0,),))
     spans = {(s.batch, s.kind): s for s in simulate(chain, free, Contention(1.5, 1.25), num_batches=2)}
     assert (spans[0, "forward"].start, spans[0, "forward"].end) == (0, 1)
@@ -152,7 +153,7 @@ def test_contention_slows_work_beside_work_alone():
 
 
 def test_a_round_waits_for_the_round_before():
-    chain = Chain.of_parts((1,), (0,), forward_seconds=(1.0,), backward_seconds=(2.0,))
+    chain = chain_of_parts((1,), (0,), forward_seconds=(1.0,), backward_seconds=(2.0,))
     free = Interlock(((0,),))
     assert seconds_per_batch(chain, free) == pytest.approx(1.5)
     assert seconds_per_batch(chain, free, round_size=2) == pytest.approx(2.0), "1 + 1 + 2 s for two batches"

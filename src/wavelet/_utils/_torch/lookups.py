@@ -52,21 +52,16 @@ def _install(stack: ExitStack) -> None:
 
 
 def finish_updates(operands: Iterable[object]) -> None:
-    """Give awaiting weights their own class back, so that an operator takes the rule that its recomputation will."""
+    """Finish the updates that any of these weights await, which gives the weights their own class back."""
     for kind in map(type, operands):
         if issubclass(kind, AwaitsUpdate):
             kind.drain_engine()
 
 
-def _update(value: object) -> None:
-    if issubclass(kind := type(value), AwaitsUpdate):
-        kind.drain_engine()
-
-
 def _updating_attribute(original: Any) -> Any:
     def __getattr__(module: nn.Module, name: str) -> Any:
         value = original(module, name)
-        _update(value)
+        finish_updates([value])
         return value
 
     return __getattr__
@@ -75,7 +70,7 @@ def _updating_attribute(original: Any) -> Any:
 def _updating_parameters(original: Any) -> Any:
     def named_parameters(module: nn.Module, *args: Any, **kwargs: Any) -> Iterator[tuple[str, nn.Parameter]]:
         for name, parameter in original(module, *args, **kwargs):
-            _update(parameter)
+            finish_updates([parameter])
             yield name, parameter
 
     return named_parameters
@@ -89,7 +84,7 @@ class _UpdatedState:
             raise AttributeError("state")
         state = vars(optimizer)["state"]
         for weight in list(state):
-            _update(weight)
+            finish_updates([weight])
         return state
 
     def __set__(self, optimizer: Optimizer, state: Any) -> None:
@@ -104,7 +99,7 @@ def _updating_assigned_value(original: Any) -> Any:
 
     def __setattr__(tensor: Tensor, name: str, value: Any) -> None:
         if name == "data":
-            _update(value)
+            finish_updates([value])
         original(tensor, name, value)
 
     return __setattr__

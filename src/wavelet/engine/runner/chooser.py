@@ -137,8 +137,12 @@ class Chooser:
         self.findings.update((kind, Finding.from_state(stored)) for kind, stored in state.items())
 
     def _dealt(self, context: BatchContext) -> Split:
-        rows, is_last = context.rows, (context.number + 1) % self.options.settings.accumulate == 0
-        if not is_last or self.options.tuning.microbatches or isinstance(rows, str) or rows.size < 2 * self.num_dealt:
+        """Split the last batch of an update as state version 4 did, so that such a run keeps its dropout masks."""
+        rows = context.rows
+        is_last = (context.number + 1) % self.options.settings.accumulate == 0
+        if not is_last or self.options.tuning.microbatches:
+            return Split.whole(context.batch)
+        if isinstance(rows, str) or rows.size < 2 * self.num_dealt:  # that version gave each part two samples or more
             return Split.whole(context.batch)
         return Split.forced(rows, shared_out(rows.size, self.num_dealt), "the loaded run has split its batches so")
 

@@ -67,12 +67,13 @@ def _is_eligible(tensors: _Lists, options: dict[str, Any]) -> bool:
     """Whether this is a call as ``Adam.step`` makes it, for weights on the CPU, and may use the fused kernel."""
     if len(tensors) != _NUM_LISTS or options.get("grad_scale") is not None or options.get("found_inf") is not None:
         return False
-    if not (options.get("fused") or may_fuse({**options, "betas": (options.get("beta1"), options.get("beta2"))})):
+    group = {**options, "betas": (options.get("beta1"), options.get("beta2"))}
+    if not options.get("fused") and not may_fuse(group):
         return False
     weights, gradients, means, squares, maxima, counters = tensors
     per_weight = zip(weights, gradients, means, squares, *([maxima] if maxima else []), strict=True)
     has_usual_counters = all(counter.dtype is torch.float32 for counter in counters)
-    return has_usual_counters and all(group[0].is_cpu and suits_fused_kernel(*group) for group in per_weight)
+    return has_usual_counters and all(own[0].is_cpu and suits_fused_kernel(*own) for own in per_weight)
 
 
 def _install(stack: ExitStack) -> None:
