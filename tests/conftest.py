@@ -25,6 +25,7 @@ from tests.support.optimized import unpatch_torch
 from tests.support.processes import forked_worker, share_servers
 from wavelet import Wavelet
 from wavelet._utils._torch import self_tests
+from wavelet._utils._torch.profiler import quiet_profiler
 from wavelet.batch import cost
 from wavelet.devices import cpu
 from wavelet.engine import autotune
@@ -44,6 +45,9 @@ def pytest_configure(config):
     config.addinivalue_line("filterwarnings", "error::wavelet.ScheduleWarning")
     if config.getoption("numprocesses", None):
         share_servers()
+    # The first profiler of a process fixes the log level of all. It may be a test's own, which would leave ours noisy.
+    with quiet_profiler():
+        pass
 
 
 def pytest_collection_modifyitems(items):
