@@ -1,7 +1,7 @@
 """Rehearsals: calls of the user's code for a check or a memory measurement, which train nothing.
 
-A rehearsal restores the modules and the random state, and leaves the gradients and the other ranks alone. It does not
-restore the values of parameters, or anything outside the modules.
+A rehearsal restores the model's modules, the buffers of any other module that it calls, and the random state. It leaves
+the gradients and the other ranks alone. It does not restore the values of parameters, or anything outside the modules.
 """
 
 from __future__ import annotations
@@ -14,15 +14,19 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 
 from wavelet._utils._torch.autograd import ActivationDropped, clear_cached_weights, gradient_hook_tables
 from wavelet._utils._torch.collectives import LocalCollectives, has_other_ranks
 from wavelet._utils._torch.ddp_calls import noticing_ddp_calls
 from wavelet._utils._torch.draws import noticing_other_threads
+from wavelet._utils._torch.interception import outside_transforms, without_modes
+from wavelet._utils._torch.modules import buffer_table, noticing_module_calls
 from wavelet._utils.attributes import replaced_attributes
 from wavelet._utils.phases import Phase, in_phase
 from wavelet.batch.rows import CannotSplit
 from wavelet.devices.device import Device, RandomState
+from wavelet.model.module_contents import Withheld
 from wavelet.model.snapshot import Snapshot
 
 _MAX_KEPT_ELEMENTS = 1
@@ -70,12 +74,14 @@ class Rehearsal(ExitStack):
         self._module = module
         self._device = device
         self._shielded: set[int] = set()
+        self._restored = set(map(id, module.modules()))
         self._collectives = LocalCollectives()
 
     def __enter__(self) -> Rehearsal:
         self.enter_context(noticing_other_threads())  # a generator that a loader's thread draws from is not rewound
         self.callback(RandomState(self._device).restore)
         self.callback(Snapshot(self._module.named_modules()).restore)
+        self.enter_context(noticing_module_calls(self._restore_buffers_later))
         self.callback(clear_cached_weights)
         self.shield(self._module.parameters())
         for wrapper in self._module.modules():
@@ -103,6 +109,21 @@ class Rehearsal(ExitStack):
                 self.callback(hooks.update, dict(hooks))
                 hooks.clear()
 
+    def _restore_buffers_later(self, module: nn.Module) -> None:
+        """Copy the buffers of a module outside the model, such as a teacher, before its first call.
+
+        Its attributes stay as the call leaves them, since they may belong to state that is not restored, as FSDP2's do.
+        """
+        if id(module) in self._restored:
+            return
+        self._restored.add(id(module))
+        for name, buffer in buffer_table(module).items():
+            if isinstance(buffer, Withheld):
+                buffer.drain_engine()
+            if buffer is not None and not is_lazy(buffer):
+                with without_modes(), outside_transforms():
+                    self.callback(_restore_buffer, module, name, buffer, buffer.data.clone())
+
 
 class DroppedActivations(torch.autograd.graph.saved_tensors_hooks):
     """Makes a forward as cheap in memory as ``no_grad`` does, while it takes the path that it takes in training.
@@ -126,6 +147,15 @@ class DroppedActivations(torch.autograd.graph.saved_tensors_hooks):
                 self._counted.add(storage)
                 self.bytes += storage.nbytes()
         return saved.detach() if saved.numel() <= _MAX_KEPT_ELEMENTS else None
+
+
+def _restore_buffer(module: nn.Module, name: str, buffer: Tensor, values: Tensor) -> None:
+    buffer_table(module)[name] = buffer
+    with torch.inference_mode(buffer.is_inference()):
+        if buffer.shape == values.shape and 0 not in buffer.stride():
+            buffer.data.copy_(values)
+        else:  # an observer has resized it, or it is an expanded constant
+            buffer.data = values
 
 
 def _unpack(saved: Tensor | None) -> Tensor:

@@ -1,7 +1,5 @@
 """A loss may use a model that an asynchronous engine trains. Undoing a call of that loss must keep the drain."""
 
-from itertools import product
-
 import pytest
 import torch
 from torch import nn
@@ -26,13 +24,9 @@ def distilling_from(teacher):
     return loss
 
 
-@pytest.mark.parametrize(
-    ("options", "is_training"),
-    [*product([{}, {"update": "neighbour"}], [False, True]), ({"budget": "1GiB"}, False)],
-    ids=str,
-)
+@pytest.mark.parametrize("options", [{}, {"update": "neighbour"}, {"budget": "1GiB"}], ids=str)
+@pytest.mark.parametrize("is_training", [False, True])
 def test_a_student_finds_the_statistics_of_its_teacher(options, is_training):
-    """A budget's measurements would count in the statistics of a teacher that trains, since it is outside the model."""
     teacher, student, batches = convolutional(), convolutional(), list(map(images, range(NUM_ROUNDS)))
     trained = oracle.train(teacher, sgd, classify_images, batches, rule="delayed", waves=2)
     reference = convolutional().train(is_training)

@@ -15,6 +15,7 @@ VALLEY = f"{TESTS}/test_memory.py::test_two_waves_stay_within_a_quarter_above_on
 
 MUTANTS = [
     Mutant("overlap-gradient", HAZARDS, "if func in _ALWAYS or (", "if (", f"{WAITS}[reads_the_gradient]"),
+    Mutant("overlap-freezing", HAZARDS, "(func in _ON_PARAMETERS and", "(False and", f"{WAITS}[freezes_for_a_while]"),
     Mutant("overlap-write", HAZARDS, "elif is_write(func, kwargs):", "elif False:", f"{WAITS}[writes_through_data]"),
     Mutant(
         "overlap-data",

@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import operator
-import threading
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+
+from wavelet._utils._torch.patches import NoticingPatch, lend_attribute
 
 BatchNorm = nn.modules.batchnorm._BatchNorm
 Loss = nn.modules.loss._Loss
 member_tables = operator.attrgetter("_modules", "_parameters", "_buffers")
 """Returns the dicts that hold a module's children, parameters and buffers."""
 _backward_hook_tables = operator.attrgetter("_backward_hooks", "_backward_pre_hooks")
-_local = threading.local()
 
 
 def has_forward_hooks(module: nn.Module) -> bool:
@@ -48,11 +49,6 @@ def child_table(module: nn.Module) -> dict[str, nn.Module | None]:
     return module._modules
 
 
-def _before_call(module: nn.Module, _: Any) -> None:
-    if not torch.compiler.is_dynamo_compiling() and (notice := getattr(_local, "notice", None)) is not None:
-        notice(module)
-
-
 def any_has_backward_hooks(modules: Iterable[nn.Module]) -> bool:
     """Return whether any module `has_backward_hooks`. Each step asks that, so it makes no Python call for a module."""
     return any(map(any, map(_backward_hook_tables, modules)))
@@ -64,3 +60,23 @@ def has_any_hooks(module: nn.Module) -> bool:
     tables = module._forward_pre_hooks, module._forward_hooks, module._backward_pre_hooks, module._backward_hooks
     global_tables = every._global_forward_pre_hooks, every._global_forward_hooks
     return any((*tables, *global_tables, every._global_backward_pre_hooks, every._global_backward_hooks))
+
+
+def noticing_module_calls(notice: Callable[[nn.Module], object]) -> AbstractContextManager[None]:
+    """Call ``notice`` with each module that this thread calls outside of compiled code."""
+    return _PATCH.reporting_to(notice)
+
+
+def _install(stack: ExitStack) -> None:
+    original = nn.Module.__call__
+
+    def call_module(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+        if not torch.compiler.is_compiling():
+            for notice in _PATCH.listeners:
+                notice(module)
+        return original(module, *args, **kwargs)
+
+    lend_attribute(stack, nn.Module, "__call__", call_module)
+
+
+_PATCH = NoticingPatch("module calls", _install)

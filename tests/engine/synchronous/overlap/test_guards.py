@@ -102,6 +102,7 @@ def freezes_for_a_while():
     def loss(model, batch):
         model.requires_grad_(False)
         target = classify(model, batch)
+        _ = model[0].weight.grad  # a late backward that is still waiting begins here
         model.requires_grad_(True)
         return classify(model, batch) * target
 
