@@ -2,7 +2,7 @@
 
 `optimize` speeds up a model in any loop, and `Wavelet` is the public engine. Each package imports only from those that
 follow it in this order: `tools`, `integrations`, `planning`, `jobs`, `checkpoints`, `engine`, `microbatches`,
-`waves`, `tape`, `batch`, `model`, `exchange`, `devices` and `_utils`.
+`waves`, `tape`, `batch`, `exact_waves`, `model`, `exchange`, `devices` and `_utils`.
 Read `engine/wavelet.py` first.
 """
 

@@ -17,7 +17,7 @@ from tests.support.texts import Text, next_token, texts
 
 SOURCE = Path(__file__).parents[2] / "src"
 LAYERS = {
-    "": "_utils devices exchange model batch tape waves microbatches engine "
+    "": "_utils devices exchange model exact_waves batch tape waves microbatches engine "
     "checkpoints jobs planning integrations tools",
     "engine": "optimizers common runner synchronous asynchronous",
     "tools": "report bench cli",

@@ -8,13 +8,13 @@ from functools import partial
 from types import TracebackType
 from typing import Any, NamedTuple
 
+from wavelet._utils.fork import quiet_before_fork
 from wavelet._utils.formats.versions import NewerFormatError
 from wavelet._utils.interrupts import interrupts_later
 from wavelet._utils.text.warnings import CheckpointWarning, warn
 from wavelet.checkpoints.contents import Contents, Found, is_stateful
 from wavelet.checkpoints.folder import Folder
 from wavelet.checkpoints.ranks import CheckpointError, SavingRanks, reason
-from wavelet.engine.common.fork import quiet_before_fork
 
 
 class Loaded(NamedTuple):

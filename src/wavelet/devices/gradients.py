@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 import operator
 from collections.abc import Iterable, Sequence
 from itertools import compress
@@ -120,7 +121,11 @@ def all_finite(gradients: Gradients) -> bool:
     values = [value for value in values if value.numel()]
     if not values:
         return True
-    norms = foreach.norm(values, float("inf"))
+    # Exact waves know the 2-norm without waiting for the gradient, but it may overflow by itself.
+    return any(_are_finite(foreach.norm(values, order)) for order in (2, math.inf))
+
+
+def _are_finite(norms: Sequence[Tensor]) -> bool:
     return bool(torch.stack([norm.float() for norm in norms]).isfinite().all())
 
 
@@ -165,5 +170,6 @@ def give_gradients(parameters: Sequence[Tensor], gradients: Gradients) -> None:
 def has_nonzero(gradient: Tensor) -> Tensor:
     """Return whether any element is nonzero, as a tensor, so that the host need not wait for a GPU."""
     if gradient.is_cpu and gradient.numel() and not gradient.is_complex():
-        return torch.stack(gradient.aminmax()).any()  # the CPU's any() is slow for floats
+        has_norm = torch.linalg.vector_norm(gradient) != 0  # which exact waves know, but which may underflow
+        return has_norm or torch.stack(gradient.aminmax()).any()  # the CPU's any() is slow for floats
     return gradient.any()

@@ -25,7 +25,7 @@ from wavelet.engine.optimizers import Optimizers, together
 from wavelet.engine.runner.model import is_covered_by_ddp
 from wavelet.engine.synchronous.runtime import SynchronousRuntime
 from wavelet.exchange import Alone, Choice, check_exchange
-from wavelet.exchange.factory import asks_only_for_overlap, choice_with_overlap
+from wavelet.exchange.factory import asks_only_for_overlap, averages_all_ranks, choice_with_overlap
 from wavelet.exchange.tensor_parallel import is_tensor_parallel
 from wavelet.exchange.transport.fsdp import is_sharded
 from wavelet.waves.schedules import Schedule
@@ -204,7 +204,8 @@ class Wavelet:
             elif is_tensor_parallel(model):
                 is_bounded = budget is not None or plan is not None
                 validation.check_tensor_parallel(rule, exchange, grad_scaler, is_bounded=is_bounded)
-            if is_sharded(model) or (in_place and exchange is None and is_covered_by_ddp(model)):
+            is_left_to_ddp = exchange is None or (overlapping is not None and averages_all_ranks(overlapping))
+            if is_sharded(model) or (in_place and is_left_to_ddp and is_covered_by_ddp(model)):
                 wanted = Alone()  # the wrapper synchronizes the ranks in each backward
             planned = plan.for_rule(rule) if _is_plan(plan) else plan
             options = Options(

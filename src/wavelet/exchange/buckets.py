@@ -166,10 +166,11 @@ class Parcel:
         """Return views of the bucket's gradients, with their parameters' strides where possible."""
         parts = flat[: bucket.num_elements].split([slot.end - slot.start for slot in bucket.slots])
         parameters = [self._parameters[slot.index] for slot in bucket.slots]
-        return [_view_like(parameter, part, real=real) for parameter, part in zip(parameters, parts, strict=True)]
+        return [view_like(parameter, part, real=real) for parameter, part in zip(parameters, parts, strict=True)]
 
 
-def _view_like(parameter: Tensor, part: Tensor, *, real: bool) -> Tensor:
+def view_like(parameter: Tensor, part: Tensor, *, real: bool = False) -> Tensor:
+    """View a part of a bucket with a parameter's shape and strides. ``real`` leaves complex numbers as pairs."""
     if parameter.is_complex():
         pairs = part.view(*parameter.shape, 2)
         return pairs if real else torch.view_as_complex(pairs)

@@ -95,6 +95,13 @@ def asks_only_for_overlap(choice: Choice | None) -> bool:
     return type(choice) is AllReduce and vars(choice) == vars(AllReduce(overlap_forward=True))
 
 
+def averages_all_ranks(choice: object) -> bool:
+    """Return whether a choice asks for nothing but the mean gradient of all ranks, which DDP computes too."""
+    from wavelet.exchange.algorithms.all_reduce import AllReduce
+
+    return type(choice) is AllReduce and choice.compress is None and choice.group is None
+
+
 def _trains_alone(model: nn.Module) -> bool:
     """Return whether a rank that was given no exchange needs none."""
     if not (dist.is_available() and dist.is_initialized()):

@@ -18,6 +18,7 @@ from wavelet._utils._torch.distributed import broadcast_coalesced, default_timeo
 from wavelet._utils._torch.wrappers import ignored_by_ddp, ignores_parameters
 from wavelet.engine import Wavelet
 from wavelet.exchange import AllReduce, Choice
+from wavelet.exchange.factory import averages_all_ranks
 from wavelet.exchange.parsing import complete_choice_of
 
 DDP_DEFAULTS = {
@@ -72,7 +73,7 @@ def averages_as_ddp(exchange: object) -> bool:
     """Whether the ``exchange`` option asks for nothing but the mean gradient of all ranks."""
     if isinstance(exchange, str):
         exchange = complete_choice_of(exchange)()
-    return exchange is None or (type(exchange) is AllReduce and exchange.compress is None and exchange.group is None)
+    return exchange is None or averages_all_ranks(exchange)
 
 
 def stands_for_ddp(engine: Wavelet) -> bool:

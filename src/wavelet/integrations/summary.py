@@ -13,6 +13,7 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:  # the launcher imports this file before the script imports torch
+    from wavelet.exact_waves.counts import WaveCounts
     from wavelet.tape.savings import Savings
     from wavelet.waves.schedules import Schedule
 
@@ -20,6 +21,8 @@ NUMBER = re.compile(r"\d[\d.,]*(e[+-]?\d+)?")
 """Reasons that differ only in their numbers count as one."""
 _MAX_REASONS = 2
 """How many reasons of an engine are printed, so that the summary stays a few lines long."""
+_MIN_WAITING = 0.2
+"""The share of its time for which a rank must wait before the waves are suggested. They cost a few percent."""
 _RANK_VARIABLES = ("RANK", "LOCAL_RANK", "NODE_RANK")
 """The environment variables in which torchrun and Lightning give the rank. At exit the process group may be gone."""
 _NO_MODEL = (
@@ -65,6 +68,8 @@ class ExitSummary:
         self._batches = _EngineBatches()
         self._watched: dict[str, list[Savings]] = defaultdict(list)  # by activity; these counts still grow
         self._evaluated: Savings | None = None  # the sum of the batches that trainers have evaluated
+        self._waves: list[WaveCounts] = []
+        self._waiting = 0.0
         self._num_patches = 0
         self._process: int | None = None  # the id of the process that reports, unlike its forks
         self._is_first_rank = True
@@ -88,6 +93,14 @@ class ExitSummary:
         self._watched["training"].append(training)
         self._watched["evaluation"].append(evaluation)
 
+    def watch_waves(self, counts: WaveCounts) -> None:
+        """Report these counts as they will be at the end."""
+        self._waves.append(counts)
+
+    def note_waiting(self, share: float) -> None:
+        """Note the share of its time for which this rank has so far waited for plain DDP's all-reduce."""
+        self._waiting = share
+
     def add_evaluation(self, savings: Savings) -> None:
         """Count a batch that a trainer has evaluated with Wavelet."""
         if self._num_patches:
@@ -107,6 +120,7 @@ class ExitSummary:
         """Print the summary to standard error on the first rank, and start counting anew."""
         lines = list(self._lines())
         self._batches, self._watched, self._evaluated = _EngineBatches(), defaultdict(list), None
+        self._waves, self._waiting = [], 0.0
         if not lines and self._num_patches and not self._has_failed and not _is_worker():
             lines = [_NO_MODEL]
         has_other_rank = any(os.environ.get(name, "0") not in ("0", "-1") for name in _RANK_VARIABLES)
@@ -122,6 +136,12 @@ class ExitSummary:
             if any(savings.forwards or savings.unoptimized for savings in counts):
                 yield f"Wavelet, in {activity}:"
                 yield textwrap.indent(str(sum(counts[1:], counts[0])), "  ")
+        yield from map(str, self._waves)
+        if self._waiting >= _MIN_WAITING:
+            yield (
+                f"Wavelet: this rank has waited for DDP's all-reduce for about {min(self._waiting, 1):.0%} of its time. "
+                "Try wavelet run --waves, which overlaps that wait with the next forward."
+            )
 
 
 SUMMARY = ExitSummary()

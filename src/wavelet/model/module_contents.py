@@ -14,7 +14,7 @@ import operator
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator
 from itertools import chain
-from typing import Any, ClassVar, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -30,13 +30,11 @@ _MAX_NESTED_ITEMS = 2**16
 
 
 class Withheld:
-    """Marks the class of a tensor whose values cannot be read or written until its engine has drained.
+    """Marks the class of a tensor whose values cannot be read or written until its engine has drained."""
 
-    Attributes:
-        drain_engine: Drains that engine, which gives the tensor its own class back. It raises in the engine's own loss.
-    """
-
-    drain_engine: ClassVar[Any]
+    def drain_engine(self) -> None:
+        """Drain that engine, which gives the tensor its own class back. This raises in the engine's own loss."""
+        raise NotImplementedError
 
 
 class Change(NamedTuple):

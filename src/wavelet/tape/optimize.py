@@ -7,7 +7,8 @@ import weakref
 from collections import Counter
 from collections.abc import Iterable
 from contextlib import ExitStack
-from typing import Any, TypeVar
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import psutil
 import torch
@@ -19,6 +20,9 @@ from wavelet._utils._torch.patches import Patch
 from wavelet.tape import boundaries, checkpointing, modules
 from wavelet.tape.forward import ModelState, Switches
 from wavelet.tape.savings import Savings
+
+if TYPE_CHECKING:
+    from wavelet.exact_waves.ddp import DdpWaves
 
 _Module = TypeVar("_Module", bound=nn.Module)
 _INTERCEPTORS = Interceptors(
@@ -50,6 +54,7 @@ def optimize(
     channels_last: bool = True,
     fast_convolutions: bool | None = None,
     audit: int | None = None,
+    waves: bool = False,
 ) -> _Module:
     """Make a model's forward and backward cheaper, in place, and return the model.
 
@@ -83,6 +88,8 @@ def optimize(
             kernels, which keep fewer activations. The default is ``channels_last``.
         audit: Every so many forwards, compare each of Wavelet's results with torch's on the same operands, and raise
             `AuditError` if they differ. This calls none of your code, and about doubles that forward's time and memory.
+        waves: Whether the model's DDP wrapper gets exact waves, so that each forward hides half of the all-reduce
+            before it. All ranks must ask for them. ``model`` may be that wrapper, or be wrapped later.
 
     Raises:
         TypeError: ``model`` is no module, or a switch is not a boolean.
@@ -101,11 +108,16 @@ def optimize(
         fast_convolutions=channels_last if fast_convolutions is None else fast_convolutions,
         audit=audit,
     )
-    for name, value in vars(switches).items():
+    for name, value in (vars(switches) | {"waves": waves}).items():
         is_optional = name == "audit" or (name == "skip" and value is None)
         if not is_optional and not isinstance(value, bool):
             raise TypeError(f"{name} must be True or False, but it is {value!r}.")
+    _end_waves(model)
     mark = _Mark(new_state(model, switches))
+    if waves:
+        from wavelet.exact_waves.ddp import DdpWaves  # a single rank needs none of it
+
+        mark.waves = DdpWaves(partial(_has_mark, weakref.ref(mark)))
     for module in model.modules():
         vars(module)[modules.MARK] = mark
     return model
@@ -114,6 +126,7 @@ def optimize(
 def unoptimize(model: _Module) -> _Module:
     """Undo `optimize`, and return the model. Lazy tensors that it has returned stay valid."""
     _require_module(model)
+    _end_waves(model)
     for module in model.modules():
         vars(module).pop(modules.MARK, None)
     for weight in model.parameters():
@@ -134,6 +147,7 @@ def savings(model: nn.Module) -> Savings:
     for module in model.modules():
         if (mark := vars(module).get(modules.MARK)) is not None:
             counts: Savings = copy.deepcopy(mark.state.savings)
+            counts.waves = None if mark.waves is None else copy.deepcopy(mark.waves.counts)
             return counts
     raise ValueError("The model is not optimized: call wavelet.optimize(model) first.")
 
@@ -161,10 +175,14 @@ def _patched_state(switches: Switches, mean_weight_size: float, padding_ids: fro
 
 
 class _Mark:
-    """Marks the modules of an optimized model. A copy has the same options, and counts and learns by itself."""
+    """Marks the modules of an optimized model. A copy has the same options, and counts and learns by itself.
+
+    A copy has no waves, since it may train on other ranks or on none.
+    """
 
     def __init__(self, state: ModelState) -> None:
         self.state = state
+        self.waves: DdpWaves | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _copied_mark, (self.state.switches, self.state.mean_weight_size, self.state.padding_ids)
@@ -172,6 +190,17 @@ class _Mark:
 
 def _copied_mark(switches: Switches, mean_weight_size: float, padding_ids: frozenset[int]) -> _Mark:
     return _Mark(_patched_state(switches, mean_weight_size, padding_ids))
+
+
+def _has_mark(mark: weakref.ref[_Mark], wrapper: nn.Module) -> bool:
+    wanted = mark()
+    return wanted is not None and any(vars(module).get(modules.MARK) is wanted for module in wrapper.modules())
+
+
+def _end_waves(model: nn.Module) -> None:
+    for mark in {vars(module).get(modules.MARK) for module in model.modules()}:
+        if mark is not None and mark.waves is not None:
+            mark.waves.close()
 
 
 def _require_module(model: Any) -> None:

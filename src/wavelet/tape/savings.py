@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import sys
 from collections import Counter
 from dataclasses import dataclass, field
 from operator import add, sub
-from types import FrameType
 from typing import Any, NamedTuple
 
-_PASSED_OVER = frozenset({"torch", "wavelet", "contextlib", "functools"})
-"""The packages whose frames lie between the user's line and a replay."""
+from wavelet._utils.text.warnings import users_frame
+from wavelet.exact_waves.counts import WaveCounts
 
 
 class ReplayCause(NamedTuple):
@@ -23,9 +21,7 @@ class ReplayCause(NamedTuple):
     @classmethod
     def of(cls, operator: Any) -> ReplayCause:
         """Describe a function, a property's getter or a text, which the current thread is calling."""
-        frame: FrameType = sys._getframe(1)
-        while frame.f_back is not None and frame.f_globals.get("__name__", "").partition(".")[0] in _PASSED_OVER:
-            frame = frame.f_back
+        frame, _ = users_frame()
         return cls(name_of(operator), frame.f_code.co_filename, frame.f_lineno)
 
     def __str__(self) -> str:
@@ -45,6 +41,7 @@ class Savings:
         repeated_multiplications: Those that were made for the real tokens, and then again by a replay.
         kernels: How often each kernel has run.
         replays: How many replays each operator and line has caused.
+        waves: What the exact waves have done, if `wavelet.optimize` was asked for them. Sums leave it out.
     """
 
     forwards: int = 0
@@ -55,6 +52,7 @@ class Savings:
     repeated_multiplications: int = 0
     kernels: Counter[str] = field(default_factory=Counter)
     replays: Counter[ReplayCause] = field(default_factory=Counter)
+    waves: WaveCounts | None = None
 
     @property
     def computed(self) -> float:
@@ -62,10 +60,13 @@ class Savings:
         return self.multiplications / self.plain_multiplications if self.plain_multiplications else 1.0
 
     def __add__(self, other: Savings) -> Savings:
-        return Savings(*map(add, vars(self).values(), vars(other).values()))
+        return Savings(*map(add, self._counts(), other._counts()))
 
     def __sub__(self, earlier: Savings) -> Savings:
-        return Savings(*map(sub, vars(self).values(), vars(earlier).values()))
+        return Savings(*map(sub, self._counts(), earlier._counts()))
+
+    def _counts(self) -> list[Any]:
+        return [count for name, count in vars(self).items() if name != "waves"]
 
     def __str__(self) -> str:
         lines = [f"Optimized forwards: {self.forwards}"]
@@ -79,6 +80,8 @@ class Savings:
         if self.unoptimized:
             lines.append(f"Other forwards: {self.unoptimized.total()}")
         lines += (f"  {count} left to torch, since {cause}" for cause, count in self.unoptimized.most_common())
+        if self.waves is not None:
+            lines.append(str(self.waves))
         return "\n".join(lines)
 
 

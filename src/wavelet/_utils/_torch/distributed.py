@@ -17,9 +17,9 @@ def default_store() -> Any:
     return dist.distributed_c10d._get_default_store()
 
 
-def default_timeout() -> timedelta | None:
-    """Return the timeout of the default process group's collectives, or None if no backend exposes it."""
-    world: Any = dist.group.WORLD
+def default_timeout(group: dist.ProcessGroup | None = None) -> timedelta | None:
+    """Return the timeout of the collectives of a group, or of the default one; None if no backend exposes it."""
+    world: Any = group or dist.group.WORLD
     options = (getattr(world._get_backend(device), "options", None) for device in world._device_types)
     return max((option._timeout for option in options if hasattr(option, "_timeout")), default=None)  # type: ignore[union-attr]
 

@@ -1,8 +1,8 @@
-"""Applies a parameter's pending update when code fetches it from its module, or its state from the optimizer.
+"""Applies a parameter's pending update when code fetches it from its module.
 
 Under exact waves, a step returns before all parameters are updated. Such a parameter temporarily has a tensor subclass
-that applies the update at the first use. A C++ extension, TorchScript, ``torch.func`` and ``torch.tensor`` bypass that
-subclass. But nearly all code gets weights from ``module.weight`` or ``parameters()``.
+and no memory, and an operator applies its update first. A C++ extension may ask for its address without any operator,
+but nearly all such code gets its weights from ``module.weight``.
 
 ``torch.compile`` and ``torch.fx`` would trace the subclass and this patch, so they get neither.
 """
@@ -11,11 +11,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import Any, ClassVar
+from typing import Any
 
 from torch import Tensor, nn
 from torch.fx import Tracer
-from torch.optim import Optimizer
 
 from wavelet._utils._torch.compiler import preparing_compiled_calls
 from wavelet._utils._torch.patches import Patch, lend_attribute
@@ -24,9 +23,11 @@ _finishers: list[Callable[[], None]] = []
 
 
 class AwaitsUpdate:
-    """Marks the class of a tensor whose update is pending. Its ``drain_engine`` makes that update."""
+    """Marks the class of a tensor whose values are still arriving, or whose update is pending."""
 
-    drain_engine: ClassVar[Any]
+    def await_update(self) -> None:
+        """Give the tensor its values and its own class."""
+        raise NotImplementedError
 
 
 @contextmanager
@@ -45,17 +46,18 @@ def updating_on_lookup(finish: Callable[[], None]) -> Iterator[None]:
 
 def _install(stack: ExitStack) -> None:
     lend_attribute(stack, nn.Module, "__getattr__", _updating_attribute(nn.Module.__getattr__))
-    lend_attribute(stack, nn.Module, "named_parameters", _updating_parameters(nn.Module.named_parameters))
-    lend_attribute(stack, Optimizer, "state", _UpdatedState())
     lend_attribute(stack, Tensor, "__setattr__", _updating_assigned_value(Tensor.__setattr__))
     lend_attribute(stack, Tracer, "trace", _finishing_first(Tracer.trace))
 
 
-def finish_updates(operands: Iterable[object]) -> None:
-    """Finish the updates that any of these weights await, which gives the weights their own class back."""
-    for kind in map(type, operands):
-        if issubclass(kind, AwaitsUpdate):
-            kind.drain_engine()
+def finish_updates(operands: Iterable[Any]) -> bool:
+    """Finish the updates that any of these tensors await, and return whether there were any."""
+    has_waited = False
+    for operand in operands:
+        if issubclass(type(operand), AwaitsUpdate):  # a proxy may compute its ``__class__``
+            operand.await_update()
+            has_waited = True
+    return has_waited
 
 
 def _updating_attribute(original: Any) -> Any:
@@ -67,35 +69,8 @@ def _updating_attribute(original: Any) -> Any:
     return __getattr__
 
 
-def _updating_parameters(original: Any) -> Any:
-    def named_parameters(module: nn.Module, *args: Any, **kwargs: Any) -> Iterator[tuple[str, nn.Parameter]]:
-        for name, parameter in original(module, *args, **kwargs):
-            finish_updates([parameter])
-            yield name, parameter
-
-    return named_parameters
-
-
-class _UpdatedState:
-    """Stands for ``optimizer.state``, whose keys are the weights. Each is updated together with its state."""
-
-    def __get__(self, optimizer: Optimizer | None, owner: type | None = None) -> Any:
-        if optimizer is None or "state" not in vars(optimizer):
-            raise AttributeError("state")
-        state = vars(optimizer)["state"]
-        for weight in list(state):
-            finish_updates([weight])
-        return state
-
-    def __set__(self, optimizer: Optimizer, state: Any) -> None:
-        vars(optimizer)["state"] = state
-
-    def __delete__(self, optimizer: Optimizer) -> None:
-        del vars(optimizer)["state"]
-
-
 def _updating_assigned_value(original: Any) -> Any:
-    """In ``other.data = weight``, torch asks only the class of ``other``, which would keep the NaN for good."""
+    """In ``other.data = weight``, torch asks only the class of ``other``, which would keep the placeholder for good."""
 
     def __setattr__(tensor: Tensor, name: str, value: Any) -> None:
         if name == "data":

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import threading
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -17,7 +18,10 @@ StepListener = Callable[[Optimizer, bool], None]
 """A callback that gets the optimizer about to step, and whether the step has a closure. It must change nothing."""
 _LISTENING_HOOK = -1
 """The key of the one hook that serves all listeners. Torch numbers its own hooks from zero."""
+StepRedirection = Callable[[Optimizer, Any], "tuple[Optimizer, Callable[[], Any]] | None"]
+"""A callback that gets the optimizer about to step and its closure. It may return two others to take their places."""
 _listeners: list[StepListener] = []
+_redirections: list[StepRedirection] = []
 _listeners_lock = threading.RLock()  # the garbage collector may remove a listener while another is being added
 
 
@@ -25,23 +29,45 @@ def add_step_listener(listener: StepListener) -> None:
     """Call ``listener`` before each uncompiled step of any optimizer."""
     with _listeners_lock:
         _listeners.append(listener)
-        _global_optimizer_pre_hooks[_LISTENING_HOOK] = _tell_listeners
+        _global_optimizer_pre_hooks[_LISTENING_HOOK] = _before_step
 
 
 def remove_step_listener(listener: StepListener) -> None:
     """Undo `add_step_listener`."""
     with _listeners_lock:
         _listeners.remove(listener)
-        if not _listeners:
-            _global_optimizer_pre_hooks.pop(_LISTENING_HOOK, None)
+        _remove_unneeded_hook()
 
 
-def _tell_listeners(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+@contextmanager
+def redirecting_steps(redirect: StepRedirection) -> Iterator[None]:
+    """Ask ``redirect`` after the listeners. Unlike a new ``step``, this also reaches one that a scheduler has bound."""
+    with _listeners_lock:
+        _redirections.append(redirect)
+        _global_optimizer_pre_hooks[_LISTENING_HOOK] = _before_step
+    try:
+        yield
+    finally:
+        with _listeners_lock:
+            _redirections.remove(redirect)
+            _remove_unneeded_hook()
+
+
+def _remove_unneeded_hook() -> None:
+    if not _listeners and not _redirections:
+        _global_optimizer_pre_hooks.pop(_LISTENING_HOOK, None)
+
+
+def _before_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     if torch.compiler.is_compiling():  # a listener would break the graph
-        return
-    has_closure = any(map(callable, (*args[1:], *kwargs.values())))
+        return None
+    closure = next(filter(callable, (*args[1:], *kwargs.values())), None)
     for listener in tuple(_listeners):
-        listener(optimizer, has_closure)
+        listener(optimizer, closure is not None)
+    for redirect in tuple(_redirections):
+        if new_args := redirect(optimizer, closure):
+            return new_args, {}
+    return None
 
 
 def step_hook_tables(optimizer: Optimizer) -> tuple[dict[int, Any], ...]:
@@ -54,11 +80,14 @@ def step_hook_tables(optimizer: Optimizer) -> tuple[dict[int, Any], ...]:
     )
 
 
-def has_observed_step(optimizer: Optimizer) -> bool:
-    """Return whether any code but torch's runs in a step: a hook, or a wrapper other than a scheduler's."""
+def has_observed_step(optimizer: Optimizer, *, only_inside: bool = False) -> bool:
+    """Return whether any code but torch's runs in a step: a hook, or a wrapper other than a scheduler's.
+
+    With ``only_inside``, a wrapper on the instance does not count, since it runs around the hooks.
+    """
     if any(step_hook_tables(optimizer)):
         return True
-    step = vars(optimizer).get("step", type(optimizer).step)
+    step = type(optimizer).step if only_inside else vars(optimizer).get("step", type(optimizer).step)
     while step is not None:
         if not getattr(step, "__globals__", {}).get("__name__", "").startswith("torch."):
             return True

@@ -19,6 +19,7 @@ from torch.utils.checkpoint import checkpoint
 from wavelet._utils._torch.autograd import has_hooks, is_recomputed
 from wavelet._utils._torch.ddp_calls import noticing_ddp_calls
 from wavelet._utils._torch.lookups import AwaitsUpdate, updating_on_lookup
+from wavelet._utils._torch.placeholders import placeholder
 from wavelet._utils._torch.recomputation import guarding_recomputation
 
 
@@ -91,20 +92,20 @@ def _sees_recomputation_begin() -> bool:
     return len(calls) == 2
 
 
-def _sees_lookups() -> bool:
+def _sees_uses_of_weights() -> bool:
     calls: list[None] = []
 
     class Awaiting(AwaitsUpdate, nn.Parameter):
-        drain_engine = staticmethod(lambda: calls.append(None))
+        def await_update(self) -> None:
+            calls.append(None)
+            self.data = _three().data
 
     module = nn.Module()
     weight = module.weight = Awaiting(_three())
-    optimizer = object.__new__(torch.optim.Optimizer)
-    vars(optimizer).update(state={weight: {}})
     with updating_on_lookup(lambda: None):
-        fetched = module.weight, *module.parameters(), optimizer.state
-        _three().data = weight
-    return len(calls) == len(fetched) + 1
+        _three().data = module.weight
+    weight.data = placeholder((), (), weight.dtype)
+    return torch.as_tensor(weight, dtype=torch.float64).item() == 3 and len(calls) == 3
 
 
 def _sees_ddp_calls() -> bool:
@@ -118,6 +119,6 @@ def _sees_ddp_calls() -> bool:
 
 SECOND_WAVE = (Interface("see whether a backward recomputes activations", _sees_saved_tensor_hooks),)
 SENDING_EARLY = (Interface("notice that the loss calls a DDP module", _sees_ddp_calls),)
-EXACT_WAVES = (Interface("notice that a weight is fetched from its module", _sees_lookups),)
+EXACT_WAVES = (Interface("notice each use of a weight", _sees_uses_of_weights),)
 ASYNCHRONOUS_WAVES = (Interface("notice when a recomputation begins", _sees_recomputation_begin),)
 """The interfaces that each feature needs."""

@@ -66,11 +66,20 @@ def storage_id(tensor: Tensor) -> int:
     return int(tensor.untyped_storage()._cdata)
 
 
+def num_users_of_storage(tensor: Tensor) -> int:
+    """Return how many tensors have a strided tensor's storage, including itself."""
+    storage = tensor.untyped_storage()
+    return torch._C._storage_Use_Count(storage._cdata) - 1  # the Python object of the storage counts too
+
+
 def is_only_user_of_storage(tensor: Tensor) -> bool:
     """Return whether no other tensor shares a strided tensor's storage."""
-    storage = tensor.untyped_storage()
-    num_users = torch._C._storage_Use_Count(storage._cdata) - 1  # the Python object of the storage counts too
-    return num_users == 1
+    return num_users_of_storage(tensor) == 1
+
+
+def is_held_only_by_python(tensor: Tensor) -> bool:
+    """Return whether no native code, such as a graph or a DLPack capsule, refers to this tensor."""
+    return tensor._use_count() == 1  # type: ignore[attr-defined, no-any-return]
 
 
 def has_storage(tensor: Tensor) -> bool:

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
-import inspect
+import sys
 import warnings
+from types import FrameType
+
+_PASSED_OVER = frozenset({"torch", "wavelet", "contextlib", "functools"})
+"""The packages whose frames lie between the user's line and Wavelet's code."""
 
 
 class WaveletWarning(UserWarning):
@@ -46,9 +50,14 @@ class DataWarning(WaveletWarning):
     """A data file looks mistyped, or its texts are truncated."""
 
 
+def users_frame() -> tuple[FrameType, int]:
+    """Return the innermost frame outside Wavelet and torch, and its stack level as the caller would count it."""
+    frame, level = sys._getframe(1), 1
+    while frame.f_back is not None and frame.f_globals.get("__name__", "").partition(".")[0] in _PASSED_OVER:
+        frame, level = frame.f_back, level + 1
+    return frame, level
+
+
 def warn(message: str, category: type[WaveletWarning]) -> None:
     """Warn at the innermost frame outside Wavelet, however deep the runtime's own calls are."""
-    frame, level = inspect.currentframe(), 1
-    while frame and frame.f_globals.get("__name__", "").partition(".")[0] in ("wavelet", "torch", "contextlib"):
-        frame, level = frame.f_back, level + 1
-    warnings.warn(message, category, stacklevel=level)
+    warnings.warn(message, category, stacklevel=users_frame()[1])

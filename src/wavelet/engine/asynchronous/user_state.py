@@ -22,10 +22,10 @@ from wavelet.devices.fingerprint import fingerprints
 from wavelet.devices.gradients import has_gradients
 from wavelet.engine.asynchronous.replica import Replica
 from wavelet.engine.asynchronous.rules.rule import UpdateRule
-from wavelet.engine.common.guarded import Guard
 from wavelet.engine.optimizers import HyperParameters, changed_entries, members, read_hyper_parameters
 from wavelet.exchange.transport.fsdp import is_sharded, reshard
 from wavelet.model.buffers_and_attributes import Attributes, BufferSlots, Values, cloned, fits
+from wavelet.model.guarded import Guard
 
 
 class UserState:
@@ -50,7 +50,7 @@ class UserState:
         self._buffers = BufferSlots(model)
         self._shown_buffers = self._buffers.values()
         show = _weakly_bound(newest)
-        self._guard = Guard(show)
+        self._guard = Guard(lambda _: show())
         self._is_sharded = is_sharded(model)
         self.optimizers = members(optimizer)
         self._hooks = [hook for member in self.optimizers for hook in _before_use(member, show)]

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from torch import nn
-from torch.optim import Optimizer
+from torch.nn.parallel import DistributedDataParallel
 
+from wavelet._utils._torch.collectives import has_other_ranks
 from wavelet.engine.common.options import Options
-from wavelet.engine.optimizers import members
 from wavelet.exchange.transport.fsdp import is_sharded
 from wavelet.waves.schedules import Optimization
 
@@ -18,7 +18,12 @@ def turned_off(cause: str, remedy: str = "") -> Optimization:
     return Optimization(OVERLAPPING.name, False, cause, remedy)
 
 
-def lasting_obstacle(options: Options, model: nn.Module, optimizer: Optimizer) -> Optimization | None:
+def overlap_line(obstacle: str) -> Optimization:
+    """Return the line of ``explain()`` for running waves, given their present obstacle or an empty string."""
+    return turned_off(obstacle) if obstacle else OVERLAPPING
+
+
+def lasting_obstacle(options: Options, model: nn.Module) -> Optimization | None:
     """Return why an engine that was asked for the overlap uses the ordinary all-reduce, or None if it does not."""
     if not options.overlap_forward:
         return None
@@ -26,11 +31,10 @@ def lasting_obstacle(options: Options, model: nn.Module, optimizer: Optimizer) -
         return turned_off("an asynchronous rule already overlaps its exchange with the next batch")
     if is_sharded(model):
         return turned_off("FSDP2 synchronizes the ranks by itself")
-    if options.exchange is None:
+    is_left_to_ddp = has_other_ranks() and any(isinstance(part, DistributedDataParallel) for part in model.modules())
+    if options.exchange is None and not is_left_to_ddp:
         return turned_off("there is no other rank")
-    if not members(optimizer):
-        return turned_off("a trainer or your own loop steps the optimizer", "Call engine.step in your own loop.")
-    if options.exchange.facts()["compress"] is not None:
+    if options.exchange is not None and options.exchange.facts()["compress"] is not None:
         return turned_off("compressed gradients are all-reduced in one piece", "Leave compress out.")
     if options.memory_limit is not None:
         return turned_off("a memory budget has no room for a gradient during the forward", "Leave the budget out.")

@@ -28,7 +28,7 @@ def meet_ranks(
     Raises:
         ValueError: The ranks differ in their settings or models.
     """
-    obstacle = lasting_obstacle(options, model, optimizer)
+    obstacle = lasting_obstacle(options, model)
     if obstacle is not None and has_other_ranks():
         warn(f"overlap_forward=True has no effect, because {obstacle.cause}. {obstacle.remedy}".rstrip(), OptionWarning)
     if options.exchange is None:

@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 from wavelet._utils.fabric import allowing_any_backward
 from wavelet.devices import make_own_device, tensors_in
 from wavelet.devices.host import host_copies
-from wavelet.engine.common.forward_overlap import lasting_obstacle
+from wavelet.engine.common.forward_overlap import lasting_obstacle, overlap_line
 from wavelet.engine.common.meeting import meet_ranks
 from wavelet.engine.common.options import Options
 from wavelet.engine.common.runtime import OneCall
@@ -32,9 +32,10 @@ from wavelet.tape.scopes import ModelScope, leave_alone
 from wavelet.waves.turns import NoProgressError
 
 if TYPE_CHECKING:
-    from wavelet.engine.synchronous.exact_waves.updater import OverlappingUpdater
     from wavelet.engine.synchronous.ranks.rank_sync import RankSync
     from wavelet.engine.synchronous.ranks.sharded import Sharding
+    from wavelet.exact_waves.ddp import DdpWaves
+    from wavelet.exact_waves.waves import ExactWaves
 
 
 class EngineCore:
@@ -43,6 +44,7 @@ class EngineCore:
     Attributes:
         ranks: The synchronization with other ranks under an exchange, or None.
         sharding: The coordination with other ranks under FSDP2, or None.
+        exact_waves: The waves of ``AllReduce(overlap_forward=True)``, on the exchange or on DDP, or None.
         hooks: The stack that removes the engine's hooks from the optimizer when the engine ends.
         has_stepped: Whether the user's loop has called ``step``.
         uses_backward: Whether the user's loop has called ``backward``.
@@ -76,13 +78,9 @@ class EngineCore:
 
             self.ranks = rank_sync.RankSync(self.exchange, self.model, optimizer, options, waves)
         self._forgotten = weakref.finalize(self, self.exchange.forget)
-        self._overlap_obstacle = lasting_obstacle(options, model, optimizer)
-        self.overlapping: OverlappingUpdater | None = None  # the updater, if updates may overlap the next forward
-        if options.overlap_forward and self._overlap_obstacle is None:
-            from wavelet.engine.synchronous.exact_waves import updater
-
-            self.overlapping = updater.OverlappingUpdater(self.model, optimizer, options, self.exchange, self.ranks)
-        self.updater = self.overlapping or Updater(self.model, optimizer, options, self.exchange, self.ranks)
+        self._overlap_obstacle = lasting_obstacle(options, model)
+        self.exact_waves = self._start_waves() if options.overlap_forward and self._overlap_obstacle is None else None
+        self.updater = Updater(self.model, optimizer, options, self.exchange, self.ranks)
         self.runner = Runner(self.model, optimizer, self.device, self.exchange, options, waves, clock)
         fast_path = self.runner.fast_path
         # With ``leave_alone``, neither the launcher nor an evaluator changes how the plain loop trains the model.
@@ -93,13 +91,20 @@ class EngineCore:
 
             self.sharding = sharded.Sharding(self.model)
 
+    def _start_waves(self) -> ExactWaves | DdpWaves:
+        if self.ranks is not None:
+            return self.ranks.start_waves()
+        from wavelet.exact_waves.ddp import DdpWaves
+
+        return DdpWaves(self.model.wrappers.__contains__)
+
     def abandon(self, error: BaseException | None) -> None:
         """End the engine without an update. An ``error`` ends the other ranks too."""
         if self.is_closed:
             return
         self.is_closed = True
-        if self.overlapping is not None:
-            self.overlapping.finish_if_possible()
+        if self.exact_waves is not None:
+            self.exact_waves.close()
         self._forgotten.detach()
         self.hooks.close()
         self._scope.close()
@@ -124,14 +129,17 @@ class EngineCore:
             raise RuntimeError("this engine is closed: make a new one, or use drain() where training goes on later.")
 
     @contextmanager
-    def call(self, *, is_step: bool = False) -> Iterator[None]:
-        """Surround a call. An error leaves the engine usable, unless a wave hangs or other ranks wait for this one."""
+    def call(self, *, runs_forward: bool = False) -> Iterator[None]:
+        """Surround a call. An error leaves the engine usable, unless a wave hangs or other ranks wait for this one.
+
+        Exact waves finish their update first, unless the call ``runs_forward`` to overlap it.
+        """
         with self.calls, allowing_any_backward():
             try:
                 self.check_open()
                 self.device.enter()
-                if self.overlapping is not None:
-                    self.overlapping.begin_call(is_step=is_step)
+                if self.exact_waves is not None and not runs_forward:
+                    self.exact_waves.finish()
                 if self.ranks is not None:
                     self.ranks.report_writes()
                 yield
@@ -142,8 +150,6 @@ class EngineCore:
                 raise
             finally:
                 self._is_exchanging = False
-                if self.overlapping is not None:
-                    self.overlapping.pending.watch_lookups()
 
     def copying(self, batch: Any) -> AbstractContextManager[None]:
         """Surround the work on a batch, whose values the host then reads from a GPU only once."""
@@ -184,7 +190,8 @@ class EngineCore:
         any.
         """
         self.count_batches(self.num_batches + 1)
-        overlap = self._overlap_obstacle if self.overlapping is None else self.overlapping.status
+        waves = self.exact_waves
+        overlap = self._overlap_obstacle if waves is None else overlap_line(waves.counts.obstacle)
         if overlap is not None:
             self.runner.add_to_report(overlap)
         to_host = self.device.to_host

@@ -67,7 +67,7 @@ class Channel:
         def checked(flight: Flight) -> None:
             if flight.failure is not None:
                 raise self.explained(flight.failure) from flight.failure
-            if check is not None:
+            if check is not None and flight.known:  # gloo may finish a later collective before the header
                 check(flight)
 
         flight = kind(self.num_opened, number, size, self._arrived, checked)

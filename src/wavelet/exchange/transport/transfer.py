@@ -2,12 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
 
 import torch.distributed as dist
 from torch import Tensor
 
-from wavelet.exchange.transport.channel import Channel
+from wavelet.exchange.errors import ExchangeError
+
+
+class Peering(NamedTuple):
+    """A gloo group of Wavelet's own, and the function that turns its errors into ones that name their cause."""
+
+    group: dist.ProcessGroup
+    explain: Callable[[BaseException], ExchangeError]
+
+    def summed(self, tensor: Tensor) -> Tensor:
+        """All-reduce a tensor in place, and return it.
+
+        Raises:
+            ExchangeError: Another rank has died, or has not answered in time.
+        """
+        try:
+            dist.all_reduce(tensor, group=self.group)
+        except RuntimeError as error:
+            raise self.explain(error) from error
+        return tensor
 
 
 class Transfer:
@@ -22,11 +42,11 @@ class Transfer:
         received: The tensor into which each other rank's message is written.
     """
 
-    def __init__(self, channel: Channel, tag: int, sent: Mapping[int, Tensor], received: Mapping[int, Tensor]) -> None:
-        self._channel: Channel | None = channel
+    def __init__(self, peering: Peering, tag: int, sent: Mapping[int, Tensor], received: Mapping[int, Tensor]) -> None:
+        self._peering: Peering | None = peering
         self._works: list[dist.Work] = []
         self._failure: RuntimeError | None = None
-        group = channel.ranks.group
+        group = peering.group
         try:
             # A peer sends only once it has heard of the receive, and that notice must not queue behind our own data.
             self._works += (group.recv([tensor], peer, tag) for peer, tensor in received.items() if len(tensor))
@@ -48,6 +68,6 @@ class Transfer:
             except RuntimeError as error:
                 self._failure = error
         if self._failure is not None:
-            assert self._channel is not None
-            raise self._channel.explained(self._failure) from self._failure
-        self._channel = None  # it leads to the model, which a finished transfer must not keep alive
+            assert self._peering is not None
+            raise self._peering.explain(self._failure) from self._failure
+        self._peering = None  # it may lead to the model, which a finished transfer must not keep alive

@@ -38,11 +38,13 @@ class ScriptPatch(FrameworkPatch):
         return super().last_schedule or (None if self._models is None else self._models.last_schedule)
 
     def _optimize_models(self) -> None:
-        from wavelet.integrations.launcher.models import ScriptModels  # which imports torch
+        from wavelet.integrations.launcher.models import ScriptModels  # these import torch
+        from wavelet.integrations.launcher.ranks import following_ranks
 
         fast_evaluation = self.options.get("fast_evaluation", True)
         self._models = ScriptModels(fast_evaluation=fast_evaluation, on_training=self._warn_of_own_loop)
         self._changes.enter_context(self._models.optimized())
+        self._changes.enter_context(following_ranks(with_waves=self.options.get("waves", False)))
 
     def _warn_of_own_loop(self) -> None:
         if self._owes_budget_warning and self.schedule_log is None and ScriptPatch.active() in (None, self):
@@ -57,7 +59,7 @@ class CommandPatch(ScriptPatch):
         super().__init__(options, restart_wrappers(["-m", "wavelet", "run", *flags]))
 
 
-def patch(*, budget: str | int | None = None, fast_evaluation: bool = True) -> ScriptPatch:
+def patch(*, budget: str | int | None = None, fast_evaluation: bool = True, waves: bool = False) -> ScriptPatch:
     """Optimize every model that the program calls from now on, as ``wavelet run`` does.
 
     It imports neither torch nor a framework, and may come before or after their imports. A further call replaces this
@@ -67,12 +69,16 @@ def patch(*, budget: str | int | None = None, fast_evaluation: bool = True) -> S
         budget: A limit for the memory of training, such as ``"2GiB"``, as `wavelet.Wavelet` takes it. It needs
             the Trainer of transformers or of Lightning.
         fast_evaluation: Whether evaluation and prediction get skipping and the fast kernels too.
+        waves: Whether DDP gets exact waves, so that each forward hides half of the all-reduce before it.
 
     Raises:
-        ValueError: The budget makes no sense.
+        ValueError: The budget makes no sense, or is combined with the waves.
     """
     command = CommandPatch.active()
-    return ScriptPatch((command.options if command else {}) | options_for(budget, fast_evaluation=fast_evaluation))
+    given = command.options if command else {}
+    budget = given.get("budget") if budget is None else budget
+    waves = waves or given.get("waves", False)
+    return ScriptPatch(given | options_for(budget, fast_evaluation=fast_evaluation, waves=waves))
 
 
 def load_ipython_extension(_shell: object) -> None:
@@ -88,11 +94,15 @@ def unload_ipython_extension(_shell: object) -> None:
         SUMMARY.report()
 
 
-def options_for(budget: str | int | None, *, fast_evaluation: bool) -> dict[str, Any]:
-    """Return a trainer's options. A mistyped budget raises a ValueError now, and not after the script has loaded."""
+def options_for(budget: str | int | None, *, fast_evaluation: bool, waves: bool) -> dict[str, Any]:
+    """Return a patch's options. A mistyped budget raises a ValueError now, and not after the script has loaded."""
     options: dict[str, Any] = {} if fast_evaluation else {"fast_evaluation": False}
     if budget is None:
-        return options
+        return {**options, "waves": True} if waves else options
+    if waves:
+        raise ValueError(
+            "a memory budget has no room for the gradient that the waves keep during a forward: choose one"
+        )
     if not _is_budget(budget):
         from wavelet.waves.memory.budget import Budget
 

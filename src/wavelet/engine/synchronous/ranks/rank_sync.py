@@ -12,20 +12,20 @@ from torch.optim import Optimizer
 from wavelet._utils._torch import self_tests
 from wavelet._utils._torch.ddp_calls import noticing_ddp_calls
 from wavelet._utils._torch.tensors import version_of
-from wavelet._utils.text.warnings import TrainingWarning, warn
 from wavelet.devices.fingerprint import fingerprints
 from wavelet.devices.gradients import Gradients, give_gradients, multiply_, take_gradients
 from wavelet.engine.common.options import Options
 from wavelet.engine.optimizers import Numbers, changed_entries, read_hyper_parameters
 from wavelet.engine.runner.model import Model
 from wavelet.engine.runner.peers import Peers
+from wavelet.exact_waves.counts import WaveCounts
 from wavelet.exchange import Count, Exchange, ExchangeRuntime, Setting, Share
+from wavelet.exchange.sync.halves import AllReduceInHalves
 from wavelet.exchange.sync.rows import embeddings_of
 from wavelet.waves.turns import Turns
 
 if TYPE_CHECKING:
-    from wavelet.engine.synchronous.exact_waves.pending import DeferredUpdate
-    from wavelet.exchange.sync.halves import AllReduceInHalves, ScatteredSum
+    from wavelet.exact_waves.waves import ExactWaves
 
 
 class RankSync(ExchangeRuntime):
@@ -34,12 +34,12 @@ class RankSync(ExchangeRuntime):
     Every update belongs to the last wave, as it does in saved states.
 
     Attributes:
-        pending: What is left of the last update, if updates may overlap the next forward.
+        waves: What holds the second half of each all-reduce, if that may overlap the next forward.
     """
 
     num_trajectories = 1
     offers_counts = True
-    pending: DeferredUpdate | None = None
+    waves: ExactWaves | None = None
 
     def __init__(self, exchange: Exchange, model: Model, optimizer: Optimizer, options: Options, waves: int) -> None:
         self._exchange = exchange
@@ -116,12 +116,13 @@ class RankSync(ExchangeRuntime):
         if self._turns.failure is not None:
             raise self._turns.failure
 
-    def allow_pending_updates(self) -> DeferredUpdate:
-        """Create and return ``pending``. If an update cannot be finished, `check` and all later waits raise."""
-        from wavelet.engine.synchronous.exact_waves.pending import DeferredUpdate
+    def start_waves(self) -> ExactWaves:
+        """Create and return ``waves``."""
+        from wavelet.exact_waves.waves import ExactWaves
 
-        self.pending = DeferredUpdate(self._turns.fail)
-        return self.pending
+        assert isinstance(self._exchange, AllReduceInHalves)
+        self.waves = ExactWaves(self._parameters, self._exchange.peering, WaveCounts(), is_borrowed=False)
+        return self.waves
 
     def begin(self, count: int, trained: Sequence[bool]) -> Count:
         """Announce an update to which this rank gives ``count`` batches.
@@ -180,15 +181,16 @@ class RankSync(ExchangeRuntime):
 
     def finish(self) -> float:
         """Make ``.grad`` the unscaled sum over the ranks, and return what to divide it by."""
-        total, divisor = self._exchange.finish(self._wave, take_gradients(self._parameters), self._share)
-        give_gradients(self._parameters, total)
-        return divisor
-
-    def reduce_scatter(self, exchange: AllReduceInHalves) -> tuple[ScatteredSum, float]:
-        """Do the first half of `finish`. The tensors in ``.grad`` are complete only after the all-gather."""
-        scattered, divisor = exchange.reduce_scatter(self._wave, take_gradients(self._parameters), self._share)
-        give_gradients(self._parameters, scattered.gradients)
-        return scattered, divisor
+        own = take_gradients(self._parameters)
+        if self.waves is None:
+            total, divisor = self._exchange.finish(self._wave, own, self._share)
+            give_gradients(self._parameters, total)
+            return divisor
+        assert isinstance(self._exchange, AllReduceInHalves)
+        mean, buckets = self._exchange.reduce_scatter(self._wave, own, self._share)
+        give_gradients(self._parameters, mean)
+        self.waves.receive(buckets)
+        return 1.0
 
     @contextmanager
     def agreed_settings(self) -> Iterator[None]:
@@ -315,7 +317,6 @@ class ExchangePeers(Peers):
         self._ranks = ranks
         self._batch = batch
         self._has_begun = False
-        self._has_overlapped_update = False
         self._sends = sends
 
     def begin(self) -> None:
@@ -332,19 +333,10 @@ class ExchangePeers(Peers):
         with ExitStack() as stack:
             if self.on_complete() is not None:  # the loss may call the model through a wrapper of its own
                 stack.enter_context(noticing_ddp_calls(self._ranks.give_way_to))
-            if self._ranks.pending:
-                self._has_overlapped_update = True
-                stack.enter_context(self._ranks.pending.forward())
+            if (waves := self._ranks.waves) is not None:
+                waves.begin_forward()
+                stack.callback(waves.finish)
             yield
-
-    def inspect(self, loss: Tensor) -> None:
-        if self._has_overlapped_update and loss.isnan().any():
-            warn(
-                "the loss is NaN. If it is finite without overlap_forward=True, it passes a weight from a variable of "
-                "its own to TorchScript, torch.func or an extension, which cannot wait for that weight's update. Fetch "
-                "the weight from its module in each call.",
-                TrainingWarning,
-            )
 
     def after_forward(self) -> None:
         self._ranks.after_forward(self._batch)

@@ -44,7 +44,7 @@ class BackwardCalls:
             scale: The factor by which the gradient is multiplied.
             sync: Whether the ranks reduce the gradient in this backward. False acts like DDP's ``no_sync``.
         """
-        with self._core.call(), self._core.copying(batch), ExitStack() as stack:
+        with self._core.call(runs_forward=True), self._core.copying(batch), ExitStack() as stack:
             self._core.note_backward()
             accumulates = has_gradients(self._model.parameters)
             context = self._core.context(batch, accumulates=accumulates, sends=sync)

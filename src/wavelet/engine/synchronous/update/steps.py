@@ -47,7 +47,7 @@ class StepCalls:
 
     def step(self, batch: Any) -> Step:
         """Run one batch, and update if it is the last."""
-        with self._core.call(is_step=True), self._core.copying(batch):
+        with self._core.call(runs_forward=True), self._core.copying(batch):
             self._note_step()
             if self._needs_closure:
                 return self._step_with_closure(batch)
@@ -74,8 +74,8 @@ class StepCalls:
         while self._begin_remaining_update():
             with self._sum_in_grad() as found:
                 self._update_with(found)
-            if self._core.overlapping is not None:
-                self._core.overlapping.pending.finish()
+            if self._core.exact_waves is not None:
+                self._core.exact_waves.finish()
         if self._ranks is not None:
             self._ranks.settle()
 

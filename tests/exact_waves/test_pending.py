@@ -13,6 +13,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from wavelet.engine.synchronous.exact_waves.partial_step import PartialStep, partial_steps
 
 import wavelet
 from tests.emulated_cuda import install
@@ -23,7 +24,6 @@ from tests.support.models import assert_same
 from tests.support.torch_versions import fully_shard
 from wavelet._utils._torch.patches import PATCHES
 from wavelet.devices import allocator
-from wavelet.engine.synchronous.exact_waves.partial_step import PartialStep, partial_steps
 from wavelet.exchange import AllReduce
 from wavelet.exchange.sync.halves import AllReduceInHalves, ArrivingGradients, ScatteredSum
 from wavelet.exchange.sync.ordered import OrderedAllReduce

@@ -2,10 +2,10 @@
 
 import pytest
 import torch
+from wavelet.exact_waves.steps import SEPARABLE
 
 from tests.exchange.ranks import run, run_all
 from tests.support.models import assert_same
-from wavelet.engine.synchronous.exact_waves.obstacles import SEPARABLE
 
 from .scenarios import SCENARIOS, Images, WithoutOptimizations, with_ddp, with_engine
 

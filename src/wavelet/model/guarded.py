@@ -6,7 +6,7 @@ import copy
 import functools
 import math
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor, nn
@@ -29,6 +29,8 @@ _DTENSOR_METHODS = ("full_tensor", "redistribute", "to_local")
 class _Guarded(Withheld):
     """A mixin for the subclass that replaces a tensor's class while it is guarded."""
 
+    guard: ClassVar[Guard]
+
     @classmethod
     def __torch_function__(
         cls, function: Any, types: Any, arguments: tuple[Any, ...] = (), named: dict[str, Any] | None = None
@@ -36,8 +38,10 @@ class _Guarded(Withheld):
         if _is_metadata_access(function):
             with without_subclass_overrides():
                 return function(*arguments, **(named or {}))
-        cls.drain_engine()
-        return function(*arguments, **(named or {}))
+        return cls.guard.call(function, arguments, named or {})
+
+    def drain_engine(self) -> None:
+        self.guard.newest(self)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Any:
         self.drain_engine()
@@ -57,13 +61,13 @@ class Guard:
     plausible stale values.
 
     Args:
-        newest: A function that is called when a guarded tensor is used. It must lower the guard or raise.
+        newest: A function that gets the operands when a guarded tensor is used. It must stop guarding them, or raise.
         marker: A further base class for the guarded tensors, by which other code can recognize them.
     """
 
-    def __init__(self, newest: Callable[[], None], *, marker: type | None = None) -> None:
+    def __init__(self, newest: Callable[[Any], object], *, marker: type | None = None) -> None:
         self._mixins = (_Guarded,) if marker is None else (_Guarded, marker)
-        self._newest = newest
+        self.newest = newest
         self._classes: dict[type, type] = {}
         self._before: dict[int, tuple[Tensor, type, Tensor]] = {}
 
@@ -71,6 +75,15 @@ class Guard:
     def is_raised(self) -> bool:
         """Whether the guard is active."""
         return bool(self._before)
+
+    def call(self, function: Any, arguments: tuple[Any, ...], named: dict[str, Any]) -> Any:
+        """Run a function that needs the elements of a guarded tensor."""
+        self.newest((arguments, named))
+        return function(*arguments, **named)
+
+    def stand_in_for(self, data: Tensor) -> Tensor:
+        """Return the data that a tensor has while it is guarded."""
+        return _poison(data.dtype, data.device).expand(data.shape)
 
     def raise_(self, tensors: Iterable[Tensor]) -> None:
         """Start guarding ``tensors``, in addition to those that are already guarded."""
@@ -82,7 +95,7 @@ class Guard:
             tensor.__class__ = self._classes.get(kind) or self._guarded(kind)  # first, for other threads' sake
             if kind in (Tensor, nn.Parameter) and data.layout == torch.strided:
                 with without_subclass_overrides():
-                    tensor.data = _poison(data.dtype, data.device).expand(data.shape)
+                    tensor.data = self.stand_in_for(data)
 
     def leave(self, tensor: Tensor) -> None:
         """Stop guarding one tensor, and restore its class and data."""
@@ -98,7 +111,10 @@ class Guard:
             self.leave(tensor)
 
     def _guarded(self, kind: type) -> type:
-        name, content = kind.__name__, {"drain_engine": staticmethod(self._newest), "__module__": kind.__module__}
+        name, content = (
+            kind.__name__,
+            {"guard": self, "__module__": kind.__module__},
+        )
         content |= {method: _draining_first(method) for method in _DTENSOR_METHODS if hasattr(kind, method)}
         self._classes[kind] = type(kind)(name, (*self._mixins, kind), content)
         return self._classes[kind]

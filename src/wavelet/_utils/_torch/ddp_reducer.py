@@ -1,0 +1,98 @@
+"""Private parts of DDP around its reducer. ``wrapper`` is always a ``DistributedDataParallel`` module."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.autograd import Variable
+from torch.nn.parallel import DistributedDataParallel
+
+from wavelet._utils._torch.patches import lend_attribute
+
+CommunicationHook = Callable[[Any, dist.GradBucket], "torch.futures.Future[Tensor]"]
+OWN_HOOK = "the script has a communication hook of its own"
+_SECONDS_PER_NANOSECOND = 1e-9
+
+
+def surround_forwards(stack: ExitStack, before: Callable[[Any], None], after: Callable[[Any], None]) -> None:
+    """Until ``stack`` closes, call two functions with each wrapper, around its forwards that are not traced."""
+    pre_forward: Any = DistributedDataParallel._pre_forward
+    post_forward: Any = DistributedDataParallel._post_forward
+
+    def begin(wrapper: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if not torch.compiler.is_dynamo_compiling():
+            before(wrapper)
+        return pre_forward(wrapper, *args, **kwargs)
+
+    def end(wrapper: Any, output: Any) -> Any:
+        if not torch.compiler.is_dynamo_compiling():
+            after(wrapper)
+        return post_forward(wrapper, output)
+
+    lend_attribute(stack, DistributedDataParallel, "_pre_forward", begin)
+    lend_attribute(stack, DistributedDataParallel, "_post_forward", end)
+
+
+def register_hook(wrapper: Any, hook: CommunicationHook) -> None:
+    """Give the reducer a hook for good, of which a copy or a pickle of the wrapper knows nothing."""
+    dist._register_comm_hook(wrapper.reducer, None, hook)
+
+
+def offer_later_hooks(stack: ExitStack, takes: Callable[[Any, Any, CommunicationHook], bool]) -> None:
+    """Until ``stack`` closes, offer a script's hooks to ``takes`` first, since a reducer accepts only one."""
+    original = DistributedDataParallel.register_comm_hook
+
+    def register_comm_hook(wrapper: Any, state: Any, hook: CommunicationHook) -> None:
+        if not takes(wrapper, state, hook):
+            original(wrapper, state, hook)
+
+    lend_attribute(stack, DistributedDataParallel, "register_comm_hook", register_comm_hook)
+
+
+def after_reducer(callback: Callable[[], None]) -> None:
+    """From the hook of a backward's last bucket, run a callback once the reducer has finished that backward."""
+    queue = Variable._execution_engine.queue_callback
+    queue(lambda: queue(callback))  # the reducer queues its own callback after the hook has returned
+
+
+def is_in_backward() -> bool:
+    """Whether this thread runs a backward. Under ``Join``, a rank without data calls the hook outside of any."""
+    return torch._C._current_graph_task_id() != -1
+
+
+def joins(wrapper: Any) -> bool:
+    """Whether the wrapper has been in a ``Join`` context, for ranks with uneven numbers of batches."""
+    return bool(wrapper._join_config.enable)
+
+
+def divides_by_all_ranks(wrapper: Any) -> bool:
+    """Whether the mean gradient also counts the ranks that have run out of data."""
+    return not joins(wrapper) or bool(wrapper._divide_by_initial_world_size)
+
+
+def has_ordered_buckets(wrapper: Any) -> bool:
+    """Whether each bucket lists its parameters in the order of the backward. Otherwise it has the model's order."""
+    return bool(wrapper._has_rebuilt_buckets)
+
+
+def obstacle_to_hook(wrapper: Any) -> str:
+    """Return why the wrapper's gradients cannot all go through one hook of ours, or an empty string."""
+    found = {
+        OWN_HOOK: wrapper._get_ddp_logging_data().get("comm_hook"),
+        "DDP has delay_all_reduce_named_params": wrapper._delay_all_reduce_params,
+        "DDP has skip_all_reduce_unused_params": wrapper.skip_all_reduce_unused_params,
+        "DDP uses its Python reducer": wrapper._use_python_reducer,
+    }
+    return next((obstacle for obstacle, is_found in found.items() if is_found), "")
+
+
+def mean_seconds_waiting(wrapper: Any) -> float:
+    """Return how long the all-reduce outlasts the backward, in the mean of the steps that DDP has timed."""
+    timed = wrapper._get_ddp_logging_data()
+    nanoseconds = timed.get("avg_backward_comm_time", 0) - timed.get("avg_backward_compute_comm_overlap_time", 0)
+    return float(nanoseconds * _SECONDS_PER_NANOSECOND)
