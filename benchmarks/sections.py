@@ -92,6 +92,7 @@ SECTIONS = {
         "-m wavelet bench --paper bert --experiment model --batch-size 16 --rounds 3 "
         "--json benchmarks/papers/paper/larger.json --force"
     ),
+    "waves": "benchmarks/multi_rank/waves/run.py DATA",
     "two_hosts-all": f"{_TWO_HOSTS} --rounds 3 --unlimited-rounds 0",
     "two_hosts-variants": (
         f"{_TWO_HOSTS} --rounds 3 --models resnet-50 minilm --systems default exact neighbour hook "

@@ -17,7 +17,8 @@ from torch.optim.swa_utils import AveragedModel
 import wavelet
 from tests.support.texts import Text, classify, logits, schedule_as_large, texts
 from wavelet.exchange import AllReduce
-from wavelet.exchange.sync import halves, rows
+from wavelet.exchange.sync import rows
+from wavelet.exchange.transport import halves
 from wavelet.exchange.transport.transfer import Transfer
 from wavelet.model.module_contents import Withheld
 
@@ -143,6 +144,8 @@ class UsedRows(Usual):
 
 
 class OnlyRows(UsedRows):
+    cause = "only embeddings are trained"
+
     def make_model(self):
         model = Text().requires_grad_(False)
         model.words.requires_grad_()
@@ -357,9 +360,7 @@ class EditsBetweenSteps(Usual):
 
 
 class KeepsView(WithoutOptimizations):
-    """Only rank 0 must finish its updates within the call."""
-
-    cause = "shares the memory of 'layers.1.out.weight'"
+    """Only rank 0 must finish that weight's updates within the call."""
 
     def between(self, step):
         if (self.rank, step) == (0, 1):
@@ -368,8 +369,6 @@ class KeepsView(WithoutOptimizations):
 
 
 class KeepsViewOfState(WithoutOptimizations):
-    cause = "shares the memory of the optimizer's state for 'words.weight'"
-
     def between(self, step):
         if step == 0:
             self.row = self.optimizer.state[self.weights[0]]["exp_avg"][1]
@@ -377,7 +376,7 @@ class KeepsViewOfState(WithoutOptimizations):
 
 
 class SharedMemory(WithoutOptimizations):
-    cause = "a process shares the memory of 'words.weight'"
+    cause = "another process shares the memory"
 
     def make_model(self):
         return Text().share_memory()
@@ -388,8 +387,6 @@ class Marked(nn.Parameter):
 
 
 class WeightOfSubclass(WithoutOptimizations):
-    cause = "'layers.1.out.weight' is not an ordinary dense tensor"
-
     def make_model(self):
         model = Text()
         model.layers[1].out.weight = Marked(model.layers[1].out.weight.detach().clone())
@@ -425,14 +422,11 @@ class StepHook(WithoutOptimizations):
 
 
 class AfterUpdate(WithoutOptimizations):
-    cause = "after_update"
-
     def options(self):
         return {**super().options(), "after_update": lambda model: model.words.weight.data.mul_(0.9)}
 
 
 class Scripted(Images):
-    cause = "scripted module"
     verify = Usual.verify
 
     def make_model(self):
@@ -449,11 +443,11 @@ class Budget(Usual):
 class LateTransfer(Transfer):
     """Starts late on one rank, and shows what it has received only to code that has waited for it."""
 
-    def __init__(self, channel, tag, sent, received):
-        time.sleep(0.001 * (tag % channel.ranks.size == channel.ranks.rank))
+    def __init__(self, peering, tag, sent, received):
+        time.sleep(0.001 * (tag % peering.group.size() == peering.group.rank()))
         hidden = {peer: torch.empty_like(tensor) for peer, tensor in received.items()}
         self._undelivered = [(received[peer].fill_(math.nan), hidden[peer]) for peer in received]
-        super().__init__(channel, tag, sent, hidden)
+        super().__init__(peering, tag, sent, hidden)
 
     def wait(self):
         super().wait()
@@ -473,9 +467,9 @@ def with_engine(scenario, *, is_delayed):
     scenario.verify(schedules)
     line = engine.schedule.explain().splitlines()[-1]
     if scenario.cause is None:
-        assert (line, is_pending) == ("overlap with the next forward: on", True), line
+        assert (line, is_pending) == ("overlap with the next forward: on", True), (type(scenario), line)
     elif scenario.rank == 0:
-        assert scenario.cause in line, line
+        assert scenario.cause in line, (type(scenario), line)
     assert not any(map(is_withheld, scenario.weights))
     return [weight.detach() for weight in scenario.weights], seen
 

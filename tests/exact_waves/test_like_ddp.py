@@ -2,10 +2,10 @@
 
 import pytest
 import torch
-from wavelet.exact_waves.steps import SEPARABLE
 
 from tests.exchange.ranks import run, run_all
 from tests.support.models import assert_same
+from wavelet.exact_waves.steps import SEPARABLE
 
 from .scenarios import SCENARIOS, Images, WithoutOptimizations, with_ddp, with_engine
 
@@ -44,19 +44,21 @@ def test_delays_change_no_bit():
 
 
 def with_each_optimizer(rank, size):
-    def train(kind, **options):
+    def train(kind, *, has_hook):
         scenario = Images(rank)
         scenario.model = torch.nn.Sequential(*(torch.nn.Linear(12, 12, bias=False) for _ in range(3)))
         weights = list(scenario.model.parameters())
         scenario.optimizer = [kind(weights[:2], lr=0.01), torch.optim.SGD(weights[2:], 0.1)]
-        with scenario.engine(scheduler=None, waves=1, **options) as engine:
+        for optimizer in scenario.optimizer if has_hook else ():
+            optimizer.register_step_post_hook(lambda *_: None)
+        with scenario.engine(scheduler=None, waves=1) as engine:
             for step in range(4):
                 engine.step(scenario.batch(step))
-        assert engine.schedule.optimizations[-1].is_on == (not options), (kind, engine.schedule.explain())
+        assert engine.schedule.optimizations[-1].is_on != has_hook, (kind, engine.schedule.explain())
         return weights, scenario.optimizer[0].state_dict()["state"]
 
     for kind in sorted(SEPARABLE, key=str):
-        torch.testing.assert_close(train(kind), train(kind, after_update=id), rtol=0, atol=0)
+        torch.testing.assert_close(train(kind, has_hook=False), train(kind, has_hook=True), rtol=0, atol=0)
 
 
 def test_each_known_optimizer_has_the_same_bits_bucket_by_bucket_as_in_one_step():

@@ -28,9 +28,8 @@ def aliases_of(tensors: Sequence[Tensor]) -> dict[int, list[Tensor] | None]:
     if not shared:
         return {}
     aliases = _known_aliases(shared)
-    if any(
-        aliases[id(tensor)] is None and _unexplained.get(tensor) != num_users_of_storage(tensor) for tensor in shared
-    ):
+    unknown = [tensor for tensor in shared if aliases[id(tensor)] is None]
+    if any(_unexplained.get(tensor) != num_users_of_storage(tensor) for tensor in unknown):
         _search(shared)
         aliases = _known_aliases(shared)
         for tensor in shared:

@@ -63,9 +63,9 @@ class WaveHook:
     def finish_last(self) -> None:
         """Finish the exchange of the last backward, whose buckets the next one will overwrite."""
         if self._last is not None:
-            self._last.finish("the model has been evaluated")
+            self._last.finish()
 
-    def _reduce(self, _: object, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
+    def _reduce(self, _: object, bucket: Any) -> torch.futures.Future[Tensor]:
         if self.scripts_hook is not None:
             return self.scripts_hook(bucket)  # type: ignore[no-any-return]
         waves = None if ddp_reducer.joins(self._wrapper) else self.waves
@@ -144,6 +144,7 @@ class WaveHook:
             weight.grad = view
         waves.receive(pieces)
         for weight, own, view in unmoved:
+            waves.note_cause("the script shares the memory of a gradient")
             assert own is not None
             own.data.copy_(view)
             weight.grad = own

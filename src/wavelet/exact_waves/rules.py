@@ -20,7 +20,7 @@ from wavelet.exact_waves.arrival import RULES, Rule, gradient_behind
 from wavelet.exact_waves.norms import as_tensor
 
 _EUCLIDEAN = (None, 2, "fro")
-_ONE_BY_ONE = {foreach.mul_: Tensor.mul_, foreach.div_: Tensor.div_}
+_ONE_BY_ONE: dict[Any, Any] = {foreach.mul_: Tensor.mul_, foreach.div_: Tensor.div_}
 """On a CPU, torch runs these operators on lists as loops too."""
 
 
@@ -43,9 +43,9 @@ def _alias(_: Any, tensor: Tensor) -> Any:
 
 @_rule(torch.linalg.vector_norm, torch.linalg.norm, torch.norm, Tensor.norm)
 def _norm(function: Any, *args: Any, **kwargs: Any) -> Any:
-    tensor, order, *further = *args, *[None] * (2 - len(args))
-    order = kwargs.get("ord", kwargs.get("p", order))
-    further += (value for name, value in kwargs.items() if name not in ("ord", "p"))
+    tensor = args[0] if args else None
+    order = args[1] if len(args) > 1 else kwargs.get("ord", kwargs.get("p"))
+    further = [*args[2:], *(value for name, value in kwargs.items() if name not in ("ord", "p"))]
     gradient = gradient_behind(tensor)
     if gradient is None or not math.isfinite(gradient.norm):
         return NotImplemented

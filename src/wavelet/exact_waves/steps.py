@@ -57,10 +57,11 @@ def step_or_defer(optimizer: Optimizer, note_cause: Callable[[str], None]) -> No
         immediate_groups = []
         for group in optimizer.param_groups:
             settings = copy.deepcopy({name: group[name] for name in optimizer.defaults if name in group})
+            immediate_groups.append({**group, "params": [each for each in group["params"] if id(each) not in written]})
             by_arrival = defaultdict(list)
             for weight in group["params"]:
-                by_arrival[arriving[id(weight)].arrival if id(weight) in written else None].append(weight)
-            immediate_groups.append({**group, "params": by_arrival.pop(None, [])})
+                if id(weight) in written:
+                    by_arrival[arriving[id(weight)].arrival].append(weight)
             for arrival, deferred in by_arrival.items():
                 gradients = [arriving[id(weight)] for weight in deferred]
                 if arrival not in steps:
@@ -102,7 +103,7 @@ def _written_tensors(
             note_cause("an array, a graph or a parameter shares the memory of a weight or of its optimizer state")
             del written[key]
         else:
-            tensors += (alias for found in others for alias in found or ())
+            tensors.extend(alias for found in others for alias in found or ())
     return written
 
 

@@ -52,8 +52,7 @@ class ExactWaves:
         self._arrivals: list[Arrival] = []  # those of the last exchange that have not been finished
         self._nbytes = 0  # of the last exchange, until a forward has counted it
         self._cause = ""  # why the first of its buckets was finished before a forward
-        self._must_finish = False  # whether the last step was one that cannot wait
-        self._has_received = False
+        self._obstacle = "the optimizer is not known before the first step"  # why the next exchange cannot wait
         self._lookups = ExitStack()
         self._transfers: list[Transfer] = []
         # The other ranks need this rank's shards even if its script ends without using the weights again. Unlike
@@ -100,13 +99,17 @@ class ExactWaves:
             self.counts.count_step("" if self._is_mostly_pending() else self._cause)
             self._nbytes = 0
 
+    def note_cause(self, cause: str) -> None:
+        """Note why buckets of the last exchange are about to be finished, unless an earlier cause is known."""
+        self._cause = self._cause or cause
+
     def finish(self, cause: str = "") -> None:
         """Finish all buckets. That must be done before the next backward.
 
         Raises:
             ExchangeError: Another rank has died, or has not answered in time.
         """
-        self._cause = self._cause or cause
+        self.note_cause(cause)
         for arrival in list(self._arrivals):
             arrival.finish()
 
@@ -123,15 +126,15 @@ class ExactWaves:
 
     def _begin_waiting(self) -> None:
         self._nbytes, self._cause = sum(arrival.nbytes for arrival in self._arrivals), ""
-        if not self._has_received:
-            self._has_received, self.counts.obstacle = True, ""
-        if self._arrivals:
-            self._lookups.enter_context(updating_on_lookup(partial(self.finish, "compiled or traced code has run")))
+        if not self._arrivals:
+            self.counts.obstacle = "only embeddings are trained, whose rows are exchanged within the backward"
+            return
+        self._lookups.enter_context(updating_on_lookup(partial(self.finish, "compiled or traced code has run")))
         if broken := self_tests.obstacle(self_tests.EXACT_WAVES):
             self._stop_for(broken)
-        elif self._must_finish:  # the optimizer may get these gradients from a closure, after its hooks
-            self.finish(self.counts.obstacle)
-        self._must_finish = False
+        elif self._obstacle:  # the optimizer may get these gradients from a closure, after its hooks
+            self.finish(self._obstacle)
+        self._obstacle = ""
 
     def _wait_for(self, transfer: Transfer) -> None:
         with self.counts.waiting():
@@ -148,14 +151,11 @@ class ExactWaves:
         if self._nbytes and not self._is_mostly_pending():
             frame, _ = users_frame()
             line = f"{frame.f_code.co_filename}:{frame.f_lineno}"
-            self._note_cause(f"code between two steps has used the gradients or the weights, at {line}")
+            self.note_cause(f"code between two steps has used the gradients or the weights, at {line}")
             self.counts.obstacle = self._cause
 
-    def _note_cause(self, cause: str) -> None:
-        self._cause = self._cause or cause
-
     def _stop_for(self, obstacle: str) -> None:
-        self._must_finish = True
+        self._obstacle = obstacle
         self.finish(obstacle)
         self.counts.warn_of(obstacle)
 
@@ -176,7 +176,7 @@ class ExactWaves:
 
         def note_cause(cause: str) -> None:
             for waves in involved:
-                waves._note_cause(cause)
+                waves.note_cause(cause)
 
         def step() -> Any:
             loss = None if closure is None else closure()

@@ -139,7 +139,7 @@ class ExitSummary:
         yield from map(str, self._waves)
         if self._waiting >= _MIN_WAITING:
             yield (
-                f"Wavelet: this rank has waited for DDP's all-reduce for about {min(self._waiting, 1):.0%} of its time. "
+                f"Wavelet: this rank has waited for the all-reduce for about {min(self._waiting, 1):.0%} of its time. "
                 "Try wavelet run --waves, which overlaps that wait with the next forward."
             )
 

@@ -117,7 +117,8 @@ class Rehearsal(ExitStack):
         if id(module) in self._restored:
             return
         self._restored.add(id(module))
-        for name, buffer in buffer_table(module).items():
+        buffers: dict[str, Any] = buffer_table(module)
+        for name, buffer in buffers.items():
             if isinstance(buffer, Withheld):
                 buffer.drain_engine()
             if buffer is not None and not is_lazy(buffer):

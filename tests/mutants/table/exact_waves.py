@@ -1,23 +1,26 @@
-"""Mutants of what keeps code from seeing a weight whose update is pending."""
+"""Mutants of what keeps code from seeing a gradient that is still arriving, or a weight whose update is pending."""
 
 from ..mutant import Mutant
 
-PENDING = "engine/synchronous/exact_waves/pending.py"
-OBSTACLES = "engine/synchronous/exact_waves/obstacles.py"
+ARRIVAL = "exact_waves/arrival.py"
+RULES = "exact_waves/rules.py"
+STEPS = "exact_waves/steps.py"
 LOOKUPS = "_utils/_torch/lookups.py"
 
-TESTS = "tests/engine/synchronous/exact_waves"
-HANDLER = f"{TESTS}/test_pending.py::test_a_signal_handler_sees_whole_updates_and_repeats_none"
+TESTS = "tests/exact_waves"
+HANDLER = f"{TESTS}/test_engine.py::test_a_signal_handler_sees_whole_updates_and_repeats_none"
 HAZARDS = f"{TESTS}/test_like_ddp.py::test_the_main_hazards"
+SCRIPTS = f"{TESTS}/test_scripts.py::test_the_main_steps"
 
 MUTANTS = [
-    Mutant("exact-waits", PENDING, "part.transfer.wait()", "pass", HAZARDS),
-    Mutant("exact-lookups-in-loss", PENDING, "self.watch_lookups()", "pass", HAZARDS),
-    Mutant("exact-lookups", "engine/synchronous/core.py", "self.overlapping.pending.watch_lookups()", "pass", HAZARDS),
-    Mutant("exact-views", OBSTACLES, "not is_only_user_of_storage(tensor) or ", "", HAZARDS),
-    Mutant("exact-handlers", PENDING, "with interrupts_later(), self._lock:", "with self._lock:", HANDLER),
-    Mutant("exact-state", LOOKUPS, "            finish_updates([weight])\n", "            pass\n", HAZARDS),
+    Mutant("exact-waits", ARRIVAL, "object]] = [wait]", "object]] = [int]", HAZARDS),
+    Mutant("exact-views", STEPS, "if any(found is None for found in others):", "if False:", HAZARDS),
+    Mutant("exact-handlers", ARRIVAL, "with interrupts_later(), _lock, plain", "with _lock, plain", HANDLER),
     Mutant("exact-assigned-data", LOOKUPS, 'if name == "data":', "if False:", HAZARDS),
-    Mutant("exact-optimizer", OBSTACLES, "type(member) not in SEPARABLE", "False", HAZARDS),
-    Mutant("exact-hook", OBSTACLES, "has_observed_step(member)", "False", HAZARDS),
+    Mutant("exact-optimizer", STEPS, "type(optimizer) not in SEPARABLE", "False", HAZARDS),
+    Mutant("exact-hook", STEPS, "has_observed_step(optimizer, only_inside=True)", "False", HAZARDS),
+    Mutant("exact-kept-state", STEPS, "for alias in found or ())", "for alias in ())", SCRIPTS),
+    Mutant("exact-kept-gradient", ARRIVAL, "gradients if self._is_borrowed else ()", "()", SCRIPTS),
+    Mutant("exact-overflow", RULES, "not all(math.isfinite(gradient.norm) for gradient in arriving) or ", "", SCRIPTS),
+    Mutant("exact-same-norm", "exact_waves/norms.py", "if gradient not in _cuts_of:", "if True:", SCRIPTS),
 ]

@@ -14,7 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from wavelet._utils._torch.patches import lend_attribute
 
-CommunicationHook = Callable[[Any, dist.GradBucket], "torch.futures.Future[Tensor]"]
+CommunicationHook = Callable[[Any, Any], "torch.futures.Future[Tensor]"]
 OWN_HOOK = "the script has a communication hook of its own"
 _SECONDS_PER_NANOSECOND = 1e-9
 
@@ -40,7 +40,7 @@ def surround_forwards(stack: ExitStack, before: Callable[[Any], None], after: Ca
 
 def register_hook(wrapper: Any, hook: CommunicationHook) -> None:
     """Give the reducer a hook for good, of which a copy or a pickle of the wrapper knows nothing."""
-    dist._register_comm_hook(wrapper.reducer, None, hook)
+    dist._register_comm_hook(wrapper.reducer, None, hook)  # type: ignore[attr-defined]
 
 
 def offer_later_hooks(stack: ExitStack, takes: Callable[[Any, Any, CommunicationHook], bool]) -> None:

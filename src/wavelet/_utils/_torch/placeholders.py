@@ -24,7 +24,7 @@ class _WithoutMemory(Tensor):
     __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
 
     @classmethod
-    def __torch_dispatch__(cls, *_: Any, **__: Any) -> Any:  # type: ignore[override]
+    def __torch_dispatch__(cls, *_: Any, **__: Any) -> Any:
         raise AssertionError("a placeholder is only assigned to .data, which does not copy its class")
 
 
@@ -44,10 +44,10 @@ def placeholder(shape: tuple[int, ...], strides: tuple[int, ...], dtype: torch.d
 @cache
 def _register_fallback() -> tuple[torch.library.Library, ...]:
     """Return the libraries, since their registrations end with them."""
-    everything, aten = torch.library.Library("_", "IMPL"), torch.library.Library("aten", "IMPL")  # type: ignore[no-untyped-call]
-    everything.fallback(_call_with_true_data, _KEY)  # type: ignore[no-untyped-call]
+    everything, aten = torch.library.Library("_", "IMPL"), torch.library.Library("aten", "IMPL")
+    everything.fallback(_call_with_true_data, _KEY)
     # Each assignment to ``.data`` calls this operator, which reads no element.
-    aten.impl("_has_compatible_shallow_copy_type", torch.library.fallthrough_kernel, _KEY)  # type: ignore[no-untyped-call]
+    aten.impl("_has_compatible_shallow_copy_type", torch.library.fallthrough_kernel, _KEY)
     return everything, aten
 
 

@@ -139,7 +139,7 @@ class EngineCore:
                 self.check_open()
                 self.device.enter()
                 if self.exact_waves is not None and not runs_forward:
-                    self.exact_waves.finish()
+                    self.exact_waves.finish("engine.drain() or a similar call has finished the update")
                 if self.ranks is not None:
                     self.ranks.report_writes()
                 yield

@@ -100,9 +100,7 @@ def options_for(budget: str | int | None, *, fast_evaluation: bool, waves: bool)
     if budget is None:
         return {**options, "waves": True} if waves else options
     if waves:
-        raise ValueError(
-            "a memory budget has no room for the gradient that the waves keep during a forward: choose one"
-        )
+        raise ValueError("a budget has no room for the gradient that the waves keep during a forward: choose one")
     if not _is_budget(budget):
         from wavelet.waves.memory.budget import Budget
 

@@ -1,4 +1,4 @@
-"""What happens to an update that is still pending: its timing, its memory, saving, ending, and failures."""
+"""What happens to an engine's update that is still pending: its timing, memory, saving, ending, and failures."""
 
 import gc
 import math
@@ -7,13 +7,14 @@ import os
 import signal
 import time
 import warnings
+from itertools import product
+from pkgutil import resolve_name
 from unittest import mock
 
 import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
-from wavelet.engine.synchronous.exact_waves.partial_step import PartialStep, partial_steps
 
 import wavelet
 from tests.emulated_cuda import install
@@ -22,11 +23,15 @@ from tests.exchange import ranks
 from tests.support.logs import Log
 from tests.support.models import assert_same
 from tests.support.torch_versions import fully_shard
+from wavelet._utils._torch import self_tests
 from wavelet._utils._torch.patches import PATCHES
 from wavelet.devices import allocator
+from wavelet.exact_waves.counts import WaveCounts
+from wavelet.exact_waves.steps import _PartialStep as PartialStep
+from wavelet.exact_waves.waves import ExactWaves
 from wavelet.exchange import AllReduce
-from wavelet.exchange.sync.halves import AllReduceInHalves, ArrivingGradients, ScatteredSum
 from wavelet.exchange.sync.ordered import OrderedAllReduce
+from wavelet.exchange.transport.halves import HalvedSum
 from wavelet.exchange.transport.transfer import Transfer
 
 from .scenarios import SCENARIOS, Usual, WithoutOptimizations, is_withheld, overlapping
@@ -101,31 +106,42 @@ def test_it_holds_at_most_one_gradient_more_than_the_default(size):
 
 
 def bypass_the_lookups(rank, size):
-    original = nn.Module.named_parameters
-    nn.Module.parameters = lambda module, recurse=True: (weight for _, weight in original(module, recurse=recurse))
+    self_tests.placeholder = lambda *_: torch.zeros(())  # as if assigning to .data no longer copied the dispatch key
     scenario = WithoutOptimizations(rank)
-    with scenario.engine() as engine:
+    with scenario.engine() as engine, pytest.warns(wavelet.OptionWarning, match="does not let Wavelet"):
         train(scenario, engine, range(3))
         assert not any(map(is_withheld, scenario.weights))
-    assert "does not let Wavelet notice that a weight is fetched" in engine.schedule.explain()
+    assert "does not let Wavelet notice each use of a weight" in engine.schedule.explain()
 
 
 def test_no_update_is_left_pending_on_a_torch_that_bypasses_the_patch():
     ranks.run(bypass_the_lookups, 2)
 
 
-def wrap_in_ddp(rank, size):
-    scenario = WithoutOptimizations(rank)
-    scenario.model = nn.parallel.DistributedDataParallel(scenario.model, find_unused_parameters=True)
-    with scenario.engine() as engine:
-        train(scenario, engine, range(3))
-        assert not any(map(is_withheld, scenario.weights))
-    assert "DistributedDataParallel wraps the model" in engine.schedule.explain()
-    torch.testing.assert_close(scenario.weights, weights_after(rank, 3))  # other buckets round the norm differently
+def use_another_form(rank, size, is_wrapped, steps_by_hand, options):
+    scenario = Usual(rank)
+    if is_wrapped:
+        scenario.model = nn.parallel.DistributedDataParallel(scenario.model, find_unused_parameters=True)
+    by_hand = {"clip_grad_norm": None, "scheduler": None} if steps_by_hand else {}
+    with scenario.engine(**by_hand, **options) as engine, warnings.catch_warnings():
+        warnings.simplefilter("error", wavelet.OptionWarning)
+        for step in range(12):
+            (engine.backward if steps_by_hand else engine.step)(scenario.batch(step))
+            if steps_by_hand:
+                nn.utils.clip_grad_norm_(scenario.weights, scenario.max_norm)
+                scenario.optimizer.step()
+                scenario.scheduler.step()
+            scenario.model.zero_grad()
+        assert is_withheld(scenario.weights[4])
+        assert (engine.runtime.exchange.num_ranks == 1) == is_wrapped  # or the gradient would travel twice
+        assert engine.runtime._core.exact_waves.counts.overlapped >= 9  # all but the first step and a check
+    assert engine.schedule.explain().endswith("overlap with the next forward: on")
+    assert not any(patch.is_installed for patch in PATCHES.values())
+    torch.testing.assert_close(scenario.weights, weights_after(rank, 12, exchange=None), rtol=1e-4, atol=1e-5)
 
 
-def test_a_model_in_ddp_is_updated_within_the_call():
-    ranks.run(wrap_in_ddp, 2)
+def test_the_waves_run_with_a_ddp_wrapper_and_with_the_loops_own_step():
+    ranks.run_all(use_another_form, 2, list(product([False, True], [False, True], [{}, {"microbatches": 2}])))
 
 
 def compile_and_trace(rank, size):
@@ -180,13 +196,8 @@ def test_the_end_of_an_update_leaves_another_tools_patch_alone():
 
 def return_from_a_fork(rank, size):
     def leave_shards_behind():
-        channel = mock.Mock()
-        exchange = object.__new__(AllReduceInHalves)
-        with mock.patch.object(OrderedAllReduce, "__init__"):
-            exchange.__init__(None, channel)
-        scattered = mock.Mock(gather=lambda: [ArrivingGradients([], mock.Mock(wait=delivered.set))])
-        exchange.all_gather(scattered)
-        kept.append(exchange)  # as the guarded weights keep it
+        kept.append(ExactWaves([], None, WaveCounts(), is_borrowed=False))  # as the withheld weights keep it
+        kept[0]._transfers.append(mock.Mock(wait=delivered.set))
 
     context, kept = multiprocessing.get_context("fork"), []
     delivered, process = context.Event(), context.Process(target=leave_shards_behind)
@@ -206,7 +217,7 @@ def change_the_threads(rank, size):
 
     counts, weights = [], [nn.Parameter(torch.ones(2))]
     torch.set_num_threads(2)
-    (step,) = partial_steps(Counting(weights), [weights])
+    step = PartialStep(Counting(weights))
     torch.set_num_threads(1)
     step.run()
     assert (counts, torch.get_num_threads()) == ([2], 1)
@@ -230,11 +241,11 @@ def test_a_sharded_model_does_not_ignore_the_group_of_the_exchange():
 
 def schedule_by_hand(rank, size):
     scenario = WithoutOptimizations(rank)
-    scenario.optimizer = torch.optim.SGD(scenario.weights, 0.1)  # without state, even the first update can wait
+    scenario.optimizer = torch.optim.SGD(scenario.weights, 0.1)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(scenario.optimizer, 0.7)
     with scenario.engine(scheduler=None) as engine, warnings.catch_warnings():
         warnings.filterwarnings("error", "Detected call of")
-        train(scenario, engine, [0])
+        train(scenario, engine, range(2))
         scheduler.step()
         assert is_withheld(scenario.weights[0])
 
@@ -307,8 +318,8 @@ def test_an_engine_that_is_never_closed_loses_no_update():
     ranks.run(leave_open, 2)
 
 
-def interrupt(rank, size, owner, method, in_step):
-    wanted, scenario, original = weights_after(rank, 3), WithoutOptimizations(rank), getattr(owner, method)
+def interrupt(rank, size, place, in_step):
+    wanted, scenario, original = weights_after(rank, 3), WithoutOptimizations(rank), resolve_name(place)
     countdown = iter(range(3, -1000, -1))
 
     def interrupted(self):
@@ -321,15 +332,15 @@ def interrupt(rank, size, owner, method, in_step):
     train(scenario, engine, range(3))
     engine.runtime.exchange.forget()  # or the other rank's Ctrl-C might arrive first, as an ExchangeError
     dist.barrier()
-    with mock.patch.object(owner, method, interrupted), pytest.raises(KeyboardInterrupt):
+    with mock.patch(place, interrupted), pytest.raises(KeyboardInterrupt):
         train(scenario, engine, [3]) if in_step else scenario.model.state_dict()
     assert_same(scenario.weights, wanted)
     dist.barrier()
 
 
 def test_ctrl_c_leaves_the_whole_update_applied_once():
-    places = (PartialStep, "run"), (Transfer, "wait")
-    ranks.run_all(interrupt, 2, [(*place, in_step) for place in places for in_step in (False, True)])
+    places = "wavelet.exact_waves.steps._step", "wavelet.exchange.transport.transfer.Transfer.wait"
+    ranks.run_all(interrupt, 2, list(product(places, [False, True])))
 
 
 def look_from_a_handler(rank, size, owner, method):
@@ -369,15 +380,12 @@ def die_before_the_all_gather(rank, size, folder):
     engine = scenario.engine()
     train(scenario, engine, range(3))
     if rank == 1:
-        ScatteredSum.gather = lambda _: (dist.barrier(), os.kill(os.getpid(), signal.SIGKILL))
+        HalvedSum.gather = lambda _: (dist.barrier(), os.kill(os.getpid(), signal.SIGKILL))
     train(scenario, engine, [3])
     dist.barrier(async_op=True)
-    with pytest.warns(wavelet.TrainingWarning, match="could not be finished"):
+    for use in (scenario.model.state_dict, scenario.model.state_dict, lambda: train(scenario, engine, [4])):
         with pytest.raises(wavelet.ExchangeError, match="rank 1"):
-            scenario.model.state_dict()
-    assert all(weight.isfinite().all() for weight in scenario.weights)
-    with pytest.raises(wavelet.ExchangeError, match="rank 1"):
-        train(scenario, engine, [4])
+            use()
     (folder / "ended").touch()
     os._exit(1)
 
@@ -389,7 +397,6 @@ def die_between_steps(rank, size, folder):
             train(scenario, engine, [step])
             if (rank, step) == (1, 3):
                 os.kill(os.getpid(), signal.SIGKILL)
-    assert not any(map(is_withheld, scenario.weights))
     (folder / "ended").touch()
     os._exit(1)
 
@@ -401,18 +408,20 @@ def test_a_killed_rank_ends_the_job(die, tmp_path):
     assert (tmp_path / "ended").exists(), printed
 
 
-def read_past_the_guard(rank, size):
-    scenario = WithoutOptimizations(rank)
-    scenario.loss = lambda model, batch: torch.vmap(torch.square)(scenario.weights[4]).sum() + scenario.weights[5].sum()
-    with scenario.engine() as engine:
-        train(scenario, engine, range(2))
-        with pytest.warns(wavelet.TrainingWarning, match="Fetch the weight from its module"):
-            step = engine.step(scenario.batch(2))
-    assert math.isnan(step.loss)
+def read_past_the_class(rank, size):
+    def trained(**options):
+        scenario = WithoutOptimizations(rank)
+        weights = scenario.weights
+        scenario.loss = lambda model, batch: torch.vmap(torch.square)(weights[4]).sum() + weights[5].sum()
+        with scenario.engine(**options) as engine:
+            train(scenario, engine, range(4))
+        return weights
+
+    torch.testing.assert_close(trained(), trained(exchange=None))
 
 
-def test_a_read_that_nothing_can_see_gives_nan_and_a_warning():
-    ranks.run(read_past_the_guard, 2)
+def test_a_transform_gets_a_weight_from_a_variable_and_gives_it_its_gradient():
+    ranks.run(read_past_the_class, 2)
 
 
 def diverge(rank, size):
@@ -470,10 +479,8 @@ def test_one_rank_has_nothing_to_overlap(group_of_one):
 
 
 def command_that_overlaps(*arguments):
-    from wavelet.engine.synchronous.exact_waves.pending import DeferredUpdate
-
-    forward = DeferredUpdate.forward
-    DeferredUpdate.forward = lambda self: print("a forward overlaps", flush=True) or forward(self)
+    count = WaveCounts.count_step
+    WaveCounts.count_step = lambda self, cause: print(cause or "a forward overlaps", flush=True) or count(self, cause)
     ranks.command_line(*arguments)
 
 
@@ -481,5 +488,5 @@ def test_the_command_line_overlaps_and_resumes_without_the_option(tmp_path):
     usual = "train", "mlp-small-ops", "--save", tmp_path / "run"
     exchange = "--exchange", "AllReduce(overlap_forward=True)"
     printed = ranks.command(*usual, "--steps", 8, *exchange, function=command_that_overlaps)
-    assert printed.count("a forward overlaps") == 6, printed  # the first update creates the optimizer's state
+    assert printed.count("a forward overlaps") == 5, printed  # of seven: not the first, nor the warm-up's last
     ranks.command(*usual, "--steps", 10, "--resume", "auto")

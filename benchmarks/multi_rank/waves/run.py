@@ -1,0 +1,112 @@
+"""Times unedited DDP scripts on two hosts: with ``python``, with ``wavelet run``, and with ``wavelet run --waves``.
+
+    python benchmarks/multi_rank/waves/run.py DATA [--cases own_loop] [--rounds 3] [--json FILE]
+
+The link is shaped so that the whole gradient takes as long as a step of ``wavelet run`` over an unlimited link. Without
+DATA it prints the stored results.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any
+
+from huggingface_hub import snapshot_download
+
+from wavelet.tools.bench.scripts import print_markdown, spread
+from wavelet.tools.bench.turns import speedups, take_turns
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
+
+from helpers import harness
+
+PLAIN, WAVELET, WAVES = "python", "wavelet run", "--waves"
+LAUNCHERS = {PLAIN: [], WAVELET: ["-m", "wavelet", "run"], WAVES: ["-m", "wavelet", "run", "--waves"]}
+CASES = {
+    "own_loop": ("ResNet-50, own loop", "microsoft/resnet-50"),
+    "in_lightning": ("ResNet-50, Lightning", "microsoft/resnet-50"),
+    "in_trainer": ("MiniLM, Trainer", "sentence-transformers/all-MiniLM-L6-v2"),
+}
+"""The title of each script, and its model, which is downloaded first because a simulated host reaches no hub."""
+COLUMNS = (
+    "Script",
+    "Link, Mbit/s",
+    "Seconds per step: `python`, `wavelet run`, `--waves`",
+    "`--waves` over `wavelet run`",
+    "`--waves` over `python`",
+    "Bytes, of DDP's",
+    "Loss: `python`, `--waves`",
+)
+RESULTS = Path(__file__).with_name("results.json")
+
+
+def run_once(case: str, system: str, data: str, rate: int | None) -> dict[str, Any]:
+    script = Path(__file__).with_name("scripts") / f"{case}.py"
+    link = [] if rate is None else ["--rate", f"{rate}bit"]
+    hosts = [sys.executable, str(Path(harness.__file__).with_name("hosts.py")), *link, "--"]
+    environment = {**os.environ, "HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
+    with tempfile.TemporaryDirectory() as output:
+        command = [*hosts, *LAUNCHERS[system], str(script), data, output]
+        process = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+        if process.returncode:
+            raise SystemExit(f"{process.stderr}\n{system} {script.name} has failed.")
+        figures = json.loads(Path(output, "figures.json").read_text())
+    summary = [line for line in process.stderr.splitlines() if line.startswith(("Waves", "Wavelet:"))]
+    print(f"{system} {script.name}: {figures}", *summary, sep="\n", file=sys.stderr, flush=True)
+    return {**figures, "summary": summary}
+
+
+def measure(case: str, data: str, rounds: int, path: Path) -> None:
+    snapshot_download(CASES[case][1], allow_patterns=["*.json", "*.txt", "*.safetensors"])
+    unlimited = {system: run_once(case, system, data, None) for system in (WAVELET, WAVES)}
+    rate = round(8 * unlimited[WAVELET]["gradient_bytes"] / unlimited[WAVELET]["seconds"])
+    take_turns(
+        LAUNCHERS,
+        rounds,
+        lambda system, _: run_once(case, system, data, rate),
+        after_round=lambda runs: harness.store_case(
+            path, case, {"bits_per_second": rate, "unlimited": unlimited, "runs": runs}
+        ),
+    )
+
+
+def table_of(path: Path) -> list[list[str]]:
+    rows = []
+    for case, result in harness.read_cases(path).items():
+        runs = result["runs"]
+        seconds = {system: [run["seconds"] for run in runs[system]] for system in LAUNCHERS}
+        sent = {system: statistics.median(run["sent_bytes"] for run in runs[system]) for system in LAUNCHERS}
+        rows.append(
+            [
+                CASES[case][0],
+                f"{result['bits_per_second'] / 1e6:,.0f}",
+                ", ".join(f"{statistics.median(seconds[system]):.2f}" for system in LAUNCHERS),
+                *(spread(speedups(seconds[WAVES], over=seconds[other])) for other in (WAVELET, PLAIN)),
+                f"{sent[WAVES] / sent[PLAIN]:.2f}",
+                ", ".join(f"{runs[system][-1]['loss']:.3f}" for system in (PLAIN, WAVES)),
+            ]
+        )
+    return rows
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("data", nargs="?")
+    parser.add_argument("--cases", nargs="*", choices=CASES, default=list(CASES))
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--json", type=Path, default=RESULTS)
+    arguments = parser.parse_args()
+    for case in arguments.cases if arguments.data else ():
+        measure(case, arguments.data, arguments.rounds, arguments.json)
+    print_markdown("Unedited scripts on two hosts", COLUMNS, table_of(arguments.json))
+
+
+if __name__ == "__main__":
+    main()
