@@ -23,6 +23,7 @@ nav:
   - Saving and resuming: checkpoints.md
   - Memory budgets: memory.md
   - GPUs: gpus.md
+  - Exact waves: waves.md
   - Distributed training: ranks.md
   - The paper: paper.md
   - What works together: together.md

@@ -2,7 +2,6 @@
 
 import importlib
 import json
-import re
 import statistics
 from pathlib import Path
 
@@ -32,8 +31,8 @@ def test_the_means_leave_out_no_job(chart):
         assert f"| {title}, {len(jobs)} jobs | {' | '.join(speeds)} | {memories} |" in README.replace("*", "")
 
 
-def assert_published(rows):
-    page = (ROOT / "docs" / "benchmarks.md").read_text(encoding="utf-8").replace("*", "")
+def assert_published(rows, name="benchmarks.md"):
+    page = (ROOT / "docs" / name).read_text(encoding="utf-8").replace("*", "")
     assert rows
     for row in rows:
         assert " ".join(f"| {' | '.join(row)} |".split()) in page
@@ -88,19 +87,11 @@ def test_the_speed_of_tick_tock():
     assert f"averages {statistics.geometric_mean(speeds):.2f}× the plain loop's speed" in README
 
 
-def test_the_speeds_of_the_waves_on_two_hosts():
-    stored = json.loads((ROOT / "benchmarks/papers/two_hosts/results.json").read_text(encoding="utf-8"))["cases"]
-    models = [case for name, case in stored.items() if name != "minilm"]
-    assert len(models) == 5
-
-    def speed(case, system):
-        turns = next(group["limited"] for group in case["groups"] if system in group["limited"])
-        pairs = zip(turns["ddp"], turns[system], strict=True)
-        return statistics.median(ddp["seconds"] / ours["seconds"] for ddp, ours in pairs)
-
-    wanted = [
-        (speed(stored["resnet-50"], system), statistics.geometric_mean(speed(case, system) for case in models))
-        for system in ("default", "exact", "neighbour", "ddp-2", "default-2", "exact-2")
-    ]
-    found = re.findall(r"\| (?:DDP|Twice the batch) \| ([\d.]+)× \| ([\d.]+)× \|", README.replace("*", ""))
-    assert found == [(f"{own:.2f}", f"{mean:.2f}") for own, mean in wanted]
+def test_the_speeds_of_the_waves_on_two_hosts(monkeypatch):
+    monkeypatch.syspath_prepend(str(ROOT / "benchmarks"))
+    script = importlib.import_module("multi_rank.waves.run")
+    rows = script.table_of(script.RESULTS)
+    assert len(rows) == len(script.CASES)
+    assert_published(rows, "waves.md")
+    for title, _, _, over_launcher, over_python, *_ in rows:
+        assert f"| {title} | {over_python.split()[0]}× | {over_launcher.split()[0]}× |" in README.replace("*", "")

@@ -112,6 +112,14 @@ class UnusedParameters(Usual):
         super().backward(step)
 
 
+class ReplacesAWeight(Usual):
+    ddp_switch = UnusedParameters.ddp_switch
+
+    def make_optimizer(self):
+        self.model.module[-1].bias = nn.Parameter(torch.zeros(1), requires_grad=False)
+        return super().make_optimizer()
+
+
 class SparseEmbedding(Usual):
     def make_model(self):
         return super().make_model(sparse=True)

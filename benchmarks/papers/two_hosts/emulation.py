@@ -27,7 +27,13 @@ from wavelet.tools.bench.two_ranks.demo import BATCH_SIZE, THREADS, TITLES, Demo
 from wavelet.tools.bench.worker import set_up_process
 
 RESULTS = Path(__file__).with_name("emulation.json")
-COLUMNS = "System", "Speed over DDP", "Speed over one wave", "Seconds per batch", "Those over the shaped link's"
+COLUMNS = (
+    "System",
+    "Speed over `python`",
+    "Speed over `wavelet run`",
+    "Seconds per batch",
+    "Those over the shaped link's",
+)
 TASK = DemoTask(DEMO, batch_size=BATCH_SIZE)
 Seconds = dict[str, list[float]]
 

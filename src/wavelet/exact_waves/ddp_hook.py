@@ -99,6 +99,9 @@ class WaveHook:
         runs: list[list[Slot]] = [[]]
         end = 0
         for weight in weights:
+            if id(weight) not in self._indexes:  # the script has replaced it since DDP began, as by tying weights
+                self._indexes[id(weight)] = len(self._weights)
+                self._weights.append(weight)
             slot = Slot(self._indexes[id(weight)], end, end := end + weight.numel())
             if slot.index in self._by_rows:
                 self._tables.append(weight)

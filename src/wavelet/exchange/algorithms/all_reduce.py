@@ -27,9 +27,10 @@ class AllReduce(Choice):
         check_every: The number of exchanges between comparisons of the ranks' weights, or None to never compare.
         timeout: The seconds to wait for another rank before raising `ExchangeError`. Keep it below the engine's
             ``timeout``.
-        overlap_forward: Whether ``engine.step`` returns while the second half of the all-reduce is still travelling.
-            The next forward then hides that half, and any use of a weight first waits for its update. The training
-            stays the same up to rounding. If the overlap is not possible, ``engine.schedule.explain()`` says why.
+        overlap_forward: Whether a call returns while the second half of the all-reduce is still travelling. The next
+            forward then hides that half, and any use of a weight or a gradient first waits for it. The training stays
+            the same up to rounding. If the overlap is not possible, a warning and ``explain()`` say why. A model that
+            DDP wraps keeps DDP's buckets and timeout.
 
     Raises:
         ValueError: An argument is invalid.

@@ -21,7 +21,6 @@ from wavelet.tools.report.progress import Bar, measuring
 Turns = list[dict[str, Any]]
 Rounds = dict[str, Turns]
 
-_CALLS = {"exact": 'exchange="AllReduce(overlap_forward=True)"', "neighbour": 'update="neighbour"'}
 _COLUMNS = 66
 """Of the slowest system's timeline. With its label it fits a terminal of 80."""
 
@@ -32,7 +31,7 @@ def bench_waves(seed: int, rounds: int | None, target: JsonFile | None) -> None:
     Raises:
         RunFailed: A rank has failed.
     """
-    job = demo_job("on two ranks, with DDP and with three settings of Wavelet in turn.")
+    job = demo_job("on two ranks: one DDP script under three launchers, and the paper's rule.")
     task = DemoTask(job, rounds or DemoTask.rounds, seed=seed, batch_size=BATCH_SIZE)
     with measuring("two ranks over an emulated link", len(TITLES) * (1 + task.rounds)) as bar:
         bar.update(0, "matching the link to a batch")
@@ -80,16 +79,18 @@ def _show_speeds(systems: Rounds) -> None:
         table.row(TITLES[name], f"{seconds:.2f}", ratio(speed), *losses, "its own" if name == "neighbour" else "DDP's")
     show(table)
     print("Times are medians of the rounds. Losses are means of the first and last round.")
-    print("One wave and exact waves keep DDP's update, up to rounding. The paper's rule")
-    print("does not: it learns like a batch of twice the size.\n")
+    print("The first three run the same DDP script, and have its update up to rounding.")
+    print('The paper\'s rule is an engine with update="neighbour", which learns like a batch')
+    print("of twice the size. The script pads each batch to its longest text and does not")
+    print("sort by length, so under python it computes all of that padding.\n")
 
 
 def _show_gains(systems: Rounds) -> None:
-    print("Without a second wave, from the kernels, skipping and sending only used rows:")
-    print(f"  {_gain(systems['default'], over=systems['ddp'])} over tuned DDP")
-    print("From the waves alone, on top of that:")
-    for name, call in _CALLS.items():
-        print(f"  {_gain(systems[name], over=systems['default'])} with {TITLES[name]}\n      {call}")
+    print("Without a second wave, from the kernels and from skipping the padding:")
+    print(f"  {_gain(systems['default'], over=systems['ddp'])} with wavelet run, over python")
+    print("From a second wave and from sending only the embedding's used rows, on top:")
+    for name in ("exact", "neighbour"):
+        print(f"  {_gain(systems[name], over=systems['default'])} with {TITLES[name]}")
 
 
 def _gain(turns: Turns, *, over: Turns) -> str:

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 from wavelet.devices.allocator import allocator_in_use
+from wavelet.tape.optimize import optimize
 from wavelet.tools.bench.launch import Event, send
 from wavelet.tools.bench.scripts import gather
 from wavelet.tools.bench.turns import take_turns
@@ -19,8 +20,8 @@ from wavelet.tools.bench.two_ranks.timeline import Span, Timeline, reading_proce
 from wavelet.tools.bench.worker import WorkerTask, run_on_ranks
 
 NUM_RANKS = 2
-TITLES = {"ddp": "tuned DDP", "default": "Wavelet, one wave", "exact": "exact waves", "neighbour": "the paper's rule"}
-"""The systems, of which all but DDP are named as in `ENGINE_OPTIONS`."""
+TITLES = {"ddp": "python", "default": "wavelet run", "exact": "wavelet run --waves", "neighbour": "the paper's rule"}
+"""The systems. The first three run one DDP script, and the last is the engine of that name in `ENGINE_OPTIONS`."""
 BATCH_SIZE = 16
 """Of each rank. It is half of the usual size, so that two slow cores end within three minutes."""
 THREADS = 1
@@ -86,10 +87,13 @@ def compare(
     systems: dict[str, RankSystem] = {}
     for name in TITLES:
         send("progress", system=name, round=0)
-        if name == "ddp":
-            systems[name] = RankSystem(training.ddp(bucket_mb, link.ddp_hook).step)
-        else:
+        if name == "neighbour":
             systems[name] = RankSystem.of_engine(name, training)
+        else:
+            script = training.ddp(bucket_mb, None if name == "exact" else link.ddp_hook)
+            if name != "ddp":  # as the launcher does, which could not serve several systems in one process
+                optimize(script.model, waves=name == "exact")
+            systems[name] = RankSystem(script.step, wait=script.model.state_dict)
         systems[name].turn([], training.batches[:NUM_WARM_UP])
 
     def measure(name: str, number: int) -> dict[str, Any]:
@@ -97,7 +101,7 @@ def compare(
         batches = training.batches[NUM_WARM_UP + number * (NUM_FILLING + task.steps) :]
         with reading_processor_time() as readings:
             turn = systems[name].turn(batches[:NUM_FILLING], batches[NUM_FILLING : NUM_FILLING + task.steps])
-        losses = [result() if name == "ddp" else float(result.loss) for result in turn.results]
+        losses = [float(result.loss) if name == "neighbour" else result() for result in turn.results]
         return {
             "seconds": turn.seconds,
             "loss": statistics.fmean(gather(statistics.fmean(losses))),

@@ -89,11 +89,15 @@ class RankTraining(NamedTuple):
 
 @dataclass
 class RankSystem:
-    """A way to train a batch. If its work goes on between calls, ``num_filling`` batches fill its pipeline."""
+    """A way to train a batch. If its work goes on between calls, ``num_filling`` batches fill its pipeline.
+
+    Without an ``engine``, ``wait`` returns once that work is done.
+    """
 
     step: Callable[[Any], Any]
     engine: Wavelet | None = None
     num_filling: int = 0
+    wait: Callable[[], object] = lambda: None
 
     @classmethod
     def of_engine(cls, name: str, training: RankTraining) -> RankSystem:
@@ -106,8 +110,7 @@ class RankSystem:
 
     def drain(self) -> None:
         """Finish the exchanges and updates that are in flight."""
-        if self.engine:
-            self.engine.drain()
+        (self.engine.drain if self.engine else self.wait)()
 
     def turn(self, filling: Sequence[Any], batches: Sequence[Any]) -> Turn:
         """Train on ``filling``, and then time ``batches``. As much is in flight at the clock's start as at its stop."""
