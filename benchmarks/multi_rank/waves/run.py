@@ -2,8 +2,8 @@
 
     python benchmarks/multi_rank/waves/run.py DATA [--cases own_loop] [--rounds 3] [--json FILE]
 
-The link is shaped so that the whole gradient takes as long as a step of ``wavelet run`` over an unlimited link. Without
-DATA it prints the stored results.
+Each round first times ``wavelet run`` over an unlimited link, since the speed of shared cores drifts. It then shapes the
+link so that the whole gradient takes as long as that step. Without DATA it prints the stored results.
 """
 
 from __future__ import annotations
@@ -65,16 +65,18 @@ def run_once(case: str, system: str, data: str, rate: int | None) -> dict[str, A
 
 def measure(case: str, data: str, rounds: int, path: Path) -> None:
     snapshot_download(CASES[case][1], allow_patterns=["*.json", "*.txt", "*.safetensors"])
-    unlimited = {system: run_once(case, system, data, None) for system in (WAVELET, WAVES)}
-    rate = round(8 * unlimited[WAVELET]["gradient_bytes"] / unlimited[WAVELET]["seconds"])
-    take_turns(
-        LAUNCHERS,
-        rounds,
-        lambda system, _: run_once(case, system, data, rate),
-        after_round=lambda runs: harness.store_case(
-            path, case, {"bits_per_second": rate, "unlimited": unlimited, "runs": runs}
-        ),
-    )
+    rates: list[int] = []
+
+    def turn(system: str, number: int) -> dict[str, Any]:
+        if number == len(rates):
+            unlimited = run_once(case, WAVELET, data, None)
+            rates.append(round(8 * unlimited["gradient_bytes"] / unlimited["seconds"]))
+        return run_once(case, system, data, rates[number])
+
+    def store(runs: dict[str, Any]) -> None:
+        harness.store_case(path, case, {"bits_per_second": rates, "runs": runs})
+
+    take_turns(LAUNCHERS, rounds, turn, after_round=store)
 
 
 def table_of(path: Path) -> list[list[str]]:
@@ -86,7 +88,7 @@ def table_of(path: Path) -> list[list[str]]:
         rows.append(
             [
                 CASES[case][0],
-                f"{result['bits_per_second'] / 1e6:,.0f}",
+                f"{statistics.median(result['bits_per_second']) / 1e6:,.0f}",
                 ", ".join(f"{statistics.median(seconds[system]):.2f}" for system in LAUNCHERS),
                 *(spread(speedups(seconds[WAVES], over=seconds[other])) for other in (WAVELET, PLAIN)),
                 f"{sent[WAVES] / sent[PLAIN]:.2f}",

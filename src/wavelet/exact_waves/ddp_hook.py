@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import itertools
+import os
 import weakref
 from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -155,9 +157,24 @@ class WaveHook:
 
 def _connection_for(group: dist.ProcessGroup) -> tuple[Peering, Iterator[int]]:
     if group not in _connections:
-        own = private_group(group, "gloo", default_timeout(group))
+        with _starting_batch_threads():
+            own = private_group(group, "gloo", default_timeout(group))
         _connections[group] = Peering(own, _explained), (number % _NUM_TAGS for number in itertools.count())
     return _connections[group]
+
+
+@contextmanager
+def _starting_batch_threads() -> Iterator[None]:
+    """On Linux, keep the threads that start now from taking the core of one that computes whenever a packet arrives.
+
+    Gloo then reads more at a time, which halves its processor time at 1 Gbit/s.
+    """
+    with ExitStack() as stack:
+        with suppress(AttributeError, OSError):
+            if os.sched_getscheduler(0) == os.SCHED_OTHER:
+                os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+                stack.callback(os.sched_setscheduler, 0, os.SCHED_OTHER, os.sched_param(0))
+        yield
 
 
 def _explained(error: BaseException) -> ExchangeError:

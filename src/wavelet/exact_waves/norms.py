@@ -15,8 +15,8 @@ from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
 from wavelet._utils._torch.clipping import replace_norms
-from wavelet._utils._torch.lookups import AwaitsUpdate
 from wavelet._utils._torch.patches import Patch
+from wavelet.exact_waves.arrival import gradient_behind
 from wavelet.exchange.transport.transfer import Peering
 
 _cuts_of = WeakIdKeyDictionary()
@@ -59,12 +59,11 @@ def _norm_of(shard: Tensor) -> float:
 
 
 def _reduced(gradient: Tensor) -> Tensor:
-    if isinstance(gradient, AwaitsUpdate):
-        norm: Tensor = torch.linalg.vector_norm(gradient)
-        return norm
+    if (arriving := gradient_behind(gradient)) is not None and math.isfinite(arriving.norm):
+        return as_tensor(arriving.norm, arriving.values)
     if gradient not in _cuts_of:
         return gradient
-    return as_tensor(joined(map(_norm_of, _shards_of(gradient.detach(), _cuts_of[gradient]))), gradient)
+    return as_tensor(joined(map(_norm_of, _shards_of(gradient, _cuts_of[gradient]))), gradient)
 
 
 def _install(stack: ExitStack) -> None:

@@ -22,6 +22,8 @@ _METADATA_METHODS = frozenset(
 """Methods that do not touch the elements."""
 
 
+_set = object.__setattr__
+"""Skips the patches of ``Tensor.__setattr__``, which would take most of the time of guarding."""
 _DTENSOR_METHODS = ("full_tensor", "redistribute", "to_local")
 """The methods of sharded tensors that expose elements without going through `_Guarded`."""
 
@@ -92,18 +94,18 @@ class Guard:
                 continue
             kind, data = type(tensor), tensor.data
             self._before[id(tensor)] = tensor, kind, data
-            tensor.__class__ = self._classes.get(kind) or self._guarded(kind)  # first, for other threads' sake
+            _set(tensor, "__class__", self._classes.get(kind) or self._guarded(kind))  # first, for other threads' sake
             if kind in (Tensor, nn.Parameter) and data.layout == torch.strided:
                 with without_subclass_overrides():
-                    tensor.data = self.stand_in_for(data)
+                    _set(tensor, "data", self.stand_in_for(data))
 
     def leave(self, tensor: Tensor) -> None:
         """Stop guarding one tensor, and restore its class and data."""
         _, kind, data = self._before.pop(id(tensor))
         if kind in (Tensor, nn.Parameter):
             with without_subclass_overrides():
-                tensor.data = data
-        tensor.__class__ = kind
+                _set(tensor, "data", data)
+        _set(tensor, "__class__", kind)
 
     def lower(self) -> None:
         """Stop guarding all tensors."""

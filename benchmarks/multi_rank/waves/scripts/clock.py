@@ -9,7 +9,7 @@ from pathlib import Path
 import psutil
 import torch
 
-NUM_WARM_UP, NUM_TIMED = 4, 12
+NUM_WARM_UP, NUM_TIMED = 3, 8
 NUM_STEPS = NUM_WARM_UP + NUM_TIMED
 _readings: list[tuple[float, int]] = []
 
