@@ -277,6 +277,13 @@ class TwoOptimizers(Usual):
         self.model.zero_grad()
 
 
+class MakesTargetsFirst(Usual):
+    def backward(self, step):
+        with torch.no_grad():
+            target = self.loss(step + 1)
+        (self.loss(step) * target).backward()
+
+
 class KeepsStateDicts(Usual):
     """The kept tensors show each later update. Saving, and reading them, each cost one step."""
 

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
+from torch import nn
 
 import wavelet
 from tests.exchange import ranks
@@ -57,6 +58,53 @@ def test_twenty_updates_with_a_resume_are_those_of_ddp(name, size, tmp_path):
     assert num_steps == NUM_UPDATES - 2, printed  # no forward follows the last update of each half
     assert overlapped >= num_steps - 4, printed  # each half has a first update, and may have an evaluation
     assert int(re.search(r"Linear layers: (\d+)%", printed)[1]) < 90, printed
+
+
+def optimize_manually():
+    """Both backwards of a GAN run inside DDP's forward, and the second does not use the generator's weights."""
+    import lightning
+
+    from tests.integrations.launcher.lightning_script import make_trainer
+
+    class Gan(lightning.LightningModule):
+        def __init__(self, num_optimizers):
+            super().__init__()
+            torch.manual_seed(0)
+            self.automatic_optimization, self.num_optimizers = False, num_optimizers
+            self.generator, self.critic = (nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 8)) for _ in range(2))
+
+        def training_step(self, batch):
+            fake = self.generator(batch)
+            losses = lambda: self.critic(fake).square().mean(), lambda: self.critic(fake.detach() - batch).sin().mean()
+            for optimizer, loss in zip(self.optimizers(), losses[: self.num_optimizers], strict=False):
+                self.manual_backward(loss())
+                optimizer.step()
+                self.zero_grad()
+
+        def configure_optimizers(self):
+            return [torch.optim.SGD(part.parameters(), 0.1, momentum=0.9) for part in (self.generator, self.critic)]
+
+    def trained(num_optimizers):
+        batches = list(torch.randn(8, 4, 8, generator=torch.Generator().manual_seed(dist.get_rank())))
+        trainer = make_trainer(devices=2, strategy="ddp_find_unused_parameters_true")
+        trainer.fit(gan := Gan(num_optimizers), iter(batches))
+        return list(gan.parameters())
+
+    dist.init_process_group("gloo")
+    ddp_hook.LEAST_BYTES = 0
+    for num_optimizers in (1, 2):
+        with wavelet.patch(waves=True):
+            found = trained(num_optimizers)
+        SUMMARY.report()
+        torch.testing.assert_close(found, trained(num_optimizers))
+    dist.barrier()
+
+
+def test_lightnings_manual_optimization():
+    pytest.importorskip("lightning")
+    printed = ranks.command(function=optimize_manually)
+    assert "Waves: 6 of 7 steps overlapped" in printed, printed
+    assert "of 15 steps overlapped" in printed, printed
 
 
 SCRIPT = """

@@ -2,8 +2,8 @@
 
     python benchmarks/multi_rank/waves/run.py DATA [--cases own_loop] [--rounds 3] [--json FILE]
 
-Each round first times ``wavelet run`` over an unlimited link, since the speed of shared cores drifts. It then shapes the
-link so that the whole gradient takes as long as that step. Without DATA it prints the stored results.
+Each round first times ``wavelet run`` over an unlimited link, since the speed of shared cores drifts. It then shapes
+the link so that the whole gradient takes as long as that step. Without DATA it prints the stored results.
 """
 
 from __future__ import annotations

@@ -84,5 +84,8 @@ class WaveCounts:
             f"Waves: {self.overlapped:,} of {num_steps:,} steps overlapped ({self.overlapped / num_steps:.0%}), "
             f"and this rank waited for {self.seconds_waiting:.1f} s of {self.seconds:.1f} s"
         ]
-        lines += (f"  {count:,} did not, since {cause}" for cause, count in self.missed.most_common(_MAX_CAUSES))
+        causes = self.missed.most_common()
+        lines += (f"  {count:,} did not, since {cause}" for cause, count in causes[:_MAX_CAUSES])
+        if num_others := sum(count for _, count in causes[_MAX_CAUSES:]):
+            lines.append(f"  {num_others:,} did not for other reasons")
         return "\n".join(lines)

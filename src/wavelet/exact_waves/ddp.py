@@ -70,7 +70,7 @@ class DdpWaves:
         for waves in self._running():
             waves.close()
         for wrapper in filter(_hooks.__contains__, self._waves):
-            _hooks[wrapper].waves = None
+            _hooks[wrapper].stop()
         self._waves.clear()
         self._end()
 
@@ -105,7 +105,9 @@ def _hook_of(wrapper: DistributedDataParallel) -> WaveHook:
 
 @never_compiled(callees_too=True)
 def _before_forward(wrapper: DistributedDataParallel) -> None:
-    if not torch.is_grad_enabled():
+    if not torch.is_grad_enabled():  # a forward for targets or for an evaluation hides the all-gather just as well
+        if wrapper in _hooks and (waves := _hooks[wrapper].waves) is not None:
+            waves.begin_forward()
         return
     requests = (reference() for reference in reversed(_requests))
     request = next((request for request in requests if request is not None and request.selects(wrapper)), None)
@@ -115,10 +117,10 @@ def _before_forward(wrapper: DistributedDataParallel) -> None:
 
 
 @never_compiled(callees_too=True)
-def _after_forward(wrapper: DistributedDataParallel) -> None:
-    """The backward will overwrite the buckets."""
-    if wrapper in _hooks:
-        _hooks[wrapper].finish_last()
+def _before_reduction(reducer: object) -> None:
+    for wrapper, hook in list(_hooks.items()):
+        if wrapper.reducer is reducer:
+            hook.prepare()
 
 
 def _take_later_hook(wrapper: DistributedDataParallel, state: Any, hook: ddp_reducer.CommunicationHook) -> bool:
@@ -129,7 +131,10 @@ def _take_later_hook(wrapper: DistributedDataParallel, state: Any, hook: ddp_red
 
 
 def _install(stack: ExitStack) -> None:
-    ddp_reducer.surround_forwards(stack, _before_forward, _after_forward)
+    if not torch.distributed.is_available():
+        return
+    ddp_reducer.before_forwards(stack, _before_forward)
+    ddp_reducer.before_reductions(stack, _before_reduction)
     ddp_reducer.offer_later_hooks(stack, _take_later_hook)
 
 

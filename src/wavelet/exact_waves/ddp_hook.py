@@ -38,7 +38,7 @@ class WaveHook:
     """Registers itself with a wrapper, for good. All ranks must do so together.
 
     Attributes:
-        waves: The waves for the next backward, or None if that gets the plain all-reduce.
+        waves: The waves for the backwards of the latest training forward, or None for the plain all-reduce.
         scripts_hook: A hook that the script has registered later, which takes the place of the plain all-reduce.
     """
 
@@ -53,7 +53,8 @@ class WaveHook:
         total_bytes = sum(weight.nbytes for weight in trained if weight.requires_grad)
         self._piece_bytes = max(total_bytes // NUM_BUCKETS_IN_HALVES, LEAST_BYTES)
         self._peering, self._tags = _connection_for(wrapper.process_group)
-        self._last: ExactWaves | None = None
+        self._last: ExactWaves | None = None  # those that have had the last exchange
+        self._next: ExactWaves | None = None  # set anew for each backward, so that none gets them unprepared
         self._pieces: list[Scattered] = []  # of this backward
         self._tables: list[Tensor] = []
         ddp_reducer.register_hook(wrapper, self._reduce)
@@ -62,19 +63,24 @@ class WaveHook:
         """Return waves for this wrapper's buckets."""
         return ExactWaves(self._weights, self._peering, counts, is_borrowed=not self._wrapper.gradient_as_bucket_view)
 
-    def finish_last(self) -> None:
-        """Finish the exchange of the last backward, whose buckets the next one will overwrite."""
+    def prepare(self) -> None:
+        """Finish the last exchange, since the next backward will overwrite its buckets."""
         if self._last is not None:
-            self._last.finish()
+            self._last.finish("a further backward has followed before the next forward")
+        self._next = self.waves
+
+    def stop(self) -> None:
+        """Give the next backward the plain all-reduce."""
+        self.waves = self._next = None
 
     def _reduce(self, _: object, bucket: Any) -> torch.futures.Future[Tensor]:
         if self.scripts_hook is not None:
             return self.scripts_hook(bucket)  # type: ignore[no-any-return]
-        waves = None if ddp_reducer.joins(self._wrapper) else self.waves
+        waves = None if ddp_reducer.joins(self._wrapper) else self._next
         if bucket.index() == 0:
             self._pieces, self._tables = [], []
         if bucket.is_last() and waves is not None:
-            self.waves = None
+            self._next = None
             ddp_reducer.after_reducer(partial(self._end_backward, waves))
         if waves is None or bucket.buffer().is_sparse:
             return self._all_reduce(bucket.buffer())

@@ -4,7 +4,7 @@
    all collectives are inside the backward, as DDP's are.
 2. Each ``.grad`` is then withheld until its bucket is needed. `rules.py` lists what does not need it.
 3. The optimizer's step is deferred too, which withholds the weights and their state; see `steps.py`.
-4. The next forward finishes each bucket at the first use of one of its weights, and any others at its end.
+4. The next forward finishes each bucket at the first use of one of its weights, and any others before the backward.
 """
 
 from __future__ import annotations
@@ -73,6 +73,7 @@ class ExactWaves:
         Raises:
             ExchangeError: Another rank has died, or has not answered in time.
         """
+        self._count_step()  # unless a forward has
         places = [(halved, slot) for halved, slots in buckets for slot in slots]
         cuts = [[min(max(cut, slot.start), slot.end) - slot.start for cut in halved.cuts] for halved, slot in places]
         with undisturbed():  # once the other ranks get this gradient, this rank must not lose it
@@ -93,11 +94,9 @@ class ExactWaves:
             self._begin_waiting()
 
     def begin_forward(self) -> None:
-        """Count the last exchange, as a training forward begins."""
+        """Count the last exchange, as a forward begins."""
         self.counts.note_forward()
-        if self._nbytes:
-            self.counts.count_step("" if self._is_mostly_pending() else self._cause)
-            self._nbytes = 0
+        self._count_step()
 
     def note_cause(self, cause: str) -> None:
         """Note why buckets of the last exchange are about to be finished, unless an earlier cause is known."""
@@ -135,6 +134,11 @@ class ExactWaves:
         elif self._obstacle:  # the optimizer may get these gradients from a closure, after its hooks
             self.finish(self._obstacle)
         self._obstacle = ""
+
+    def _count_step(self) -> None:
+        if self._nbytes:
+            self.counts.count_step("" if self._is_mostly_pending() else self._cause)
+            self._nbytes = 0
 
     def _wait_for(self, transfer: Transfer) -> None:
         with self.counts.waiting():

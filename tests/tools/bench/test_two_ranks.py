@@ -15,10 +15,11 @@ import torch.distributed as dist
 import torch.nn.functional as F
 from torch import nn
 
+import wavelet
 from tests.exchange.ranks import run as run_ranks
 from wavelet.tools.bench.two_ranks import demo
 from wavelet.tools.bench.two_ranks.emulated_link import EmulatedLink
-from wavelet.tools.bench.two_ranks.systems import NUM_FILLING, NUM_WARM_UP, RankSystem, RankTraining
+from wavelet.tools.bench.two_ranks.systems import NUM_FILLING, NUM_WARM_UP, RankTraining
 from wavelet.tools.bench.two_ranks.timeline import Timeline, draw
 from wavelet.tools.cli import bench_waves
 from wavelet.tools.cli.app import run
@@ -94,16 +95,13 @@ def delayed_shares(rank, size):
     link.set_rate(RATE)
     with link.installed():
         for name in demo.TITLES:
-            if name == "ddp":
-                system = RankSystem(training.ddp(5, link.ddp_hook).step)
-            else:
-                system = RankSystem.of_engine(name, training)
+            system = demo.system_of(name, training, link, 5)
             system.turn([], training.batches[:NUM_WARM_UP])
             link.busy.clear()
             system.turn([], training.batches[:4])
             shares[name] = bytes_of(link.busy) / 4 / gradient_bytes
             if name == "exact":
-                assert system.engine.schedule.optimizations[-1].is_on
+                assert wavelet.savings(system.step.__self__.model).waves.overlapped == 5  # of seven, with one drain
             if system.engine:
                 system.engine.close()
     return shares

@@ -19,23 +19,28 @@ OWN_HOOK = "the script has a communication hook of its own"
 _SECONDS_PER_NANOSECOND = 1e-9
 
 
-def surround_forwards(stack: ExitStack, before: Callable[[Any], None], after: Callable[[Any], None]) -> None:
-    """Until ``stack`` closes, call two functions with each wrapper, around its forwards that are not traced."""
-    pre_forward: Any = DistributedDataParallel._pre_forward
-    post_forward: Any = DistributedDataParallel._post_forward
+def before_forwards(stack: ExitStack, notice: Callable[[Any], None]) -> None:
+    """Until ``stack`` closes, call ``notice`` with each wrapper that begins a forward."""
+    _call_first(stack, DistributedDataParallel, "_pre_forward", notice)
 
-    def begin(wrapper: Any, /, *args: Any, **kwargs: Any) -> Any:
+
+def before_reductions(stack: ExitStack, notice: Callable[[Any], None]) -> None:
+    """Until ``stack`` closes, call ``notice`` with each reducer whose next backward will overwrite its buckets.
+
+    DDP says so after a forward. Under manual optimization, Lightning says so before each backward within the forward.
+    """
+    _call_first(stack, dist.Reducer, "prepare_for_backward", notice)  # type: ignore[attr-defined]
+
+
+def _call_first(stack: ExitStack, owner: type, name: str, notice: Callable[[Any], None]) -> None:
+    original = getattr(owner, name)
+
+    def method(instance: Any, /, *args: Any, **kwargs: Any) -> Any:
         if not torch.compiler.is_dynamo_compiling():
-            before(wrapper)
-        return pre_forward(wrapper, *args, **kwargs)
+            notice(instance)
+        return original(instance, *args, **kwargs)
 
-    def end(wrapper: Any, output: Any) -> Any:
-        if not torch.compiler.is_dynamo_compiling():
-            after(wrapper)
-        return post_forward(wrapper, output)
-
-    lend_attribute(stack, DistributedDataParallel, "_pre_forward", begin)
-    lend_attribute(stack, DistributedDataParallel, "_post_forward", end)
+    lend_attribute(stack, owner, name, method)
 
 
 def register_hook(wrapper: Any, hook: CommunicationHook) -> None:

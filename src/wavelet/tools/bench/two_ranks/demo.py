@@ -75,6 +75,16 @@ def _measure_on_rank(task: DemoTask) -> dict[str, Any]:
     return found
 
 
+def system_of(name: str, training: RankTraining, link: SlowLink, bucket_mb: float) -> RankSystem:
+    """Return the system of that name in `TITLES`, which has trained no batch yet."""
+    if name == "neighbour":
+        return RankSystem.of_engine(name, training)
+    script = training.ddp(bucket_mb, None if name == "exact" else link.ddp_hook)
+    if name != "ddp":  # as the launcher does, which could not serve several systems in one process
+        optimize(script.model, waves=name == "exact")
+    return RankSystem(script.step, wait=script.model.state_dict)
+
+
 def compare(
     task: DemoTask, training: RankTraining, link: SlowLink, rate: int, bucket_mb: float, link_busy: Sequence[Span] = ()
 ) -> dict[str, list[dict[str, Any]]]:
@@ -87,13 +97,7 @@ def compare(
     systems: dict[str, RankSystem] = {}
     for name in TITLES:
         send("progress", system=name, round=0)
-        if name == "neighbour":
-            systems[name] = RankSystem.of_engine(name, training)
-        else:
-            script = training.ddp(bucket_mb, None if name == "exact" else link.ddp_hook)
-            if name != "ddp":  # as the launcher does, which could not serve several systems in one process
-                optimize(script.model, waves=name == "exact")
-            systems[name] = RankSystem(script.step, wait=script.model.state_dict)
+        systems[name] = system_of(name, training, link, bucket_mb)
         systems[name].turn([], training.batches[:NUM_WARM_UP])
 
     def measure(name: str, number: int) -> dict[str, Any]:
