@@ -103,7 +103,7 @@ test-upstream: .venv/ready  ## other projects' own tests with Wavelet: [LIGHTNIN
 		--sentence-transformers="$(SENTENCE_TRANSFORMERS)" $(UPSTREAM_OPTIONS)
 
 TORCH_VERSIONS ?= 2.8.0 2.16.0
-VERSION_TESTS ?= tests/compat tests/checkpoints tests/exchange tests/engine tests/waves tests/_utils
+VERSION_TESTS ?= tests/compat tests/checkpoints tests/exchange tests/exact_waves tests/engine tests/waves tests/_utils
 
 torch-versions: $(TORCH_VERSIONS:%=test-torch-%)  ## the core tests on the oldest and the newest torch (gigabytes each)
 

@@ -316,7 +316,7 @@ class OtherUses(Usual):
     USES = (
         lambda tensor: torch.as_tensor(tensor, dtype=torch.float64).detach(),
         lambda tensor: torch.vmap(torch.sum)(tensor).detach(),
-        lambda tensor: torch.jit.trace(torch.sin, torch.ones(1))(tensor).detach(),
+        lambda tensor: torch.func.grad(torch.norm)(tensor).detach(),
         lambda tensor: numpy.asarray(tensor.detach()).copy(),
         lambda tensor: tensor.tolist(),
         lambda tensor: tensor.data.norm(1),
