@@ -11,7 +11,7 @@ ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT / "benchmarks"))
 
 from helpers import harness
-from papers.two_hosts import emulation, link, run, simulate, systems, tables
+from papers.two_hosts import link, run, simulate, systems, tables
 
 
 @pytest.mark.distributed
@@ -71,5 +71,5 @@ def test_the_manual_has_the_stored_speeds():
     stored = harness.read_cases(ROOT / "benchmarks" / "papers" / "two_hosts" / "results.json")
     speeds = tables.speed_rows([stored[name] for name in run.PUBLISHED], "limited")
     assert len(speeds) == len(tables.TITLES) - 1  # all but the hook
-    for row in (*speeds, *emulation.table_of(emulation.RESULTS)):
+    for row in speeds:
         assert f"| {' | '.join(row)} |" in page

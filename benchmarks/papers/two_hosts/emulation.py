@@ -1,10 +1,8 @@
 """The emulated link of `wavelet bench --demo-waves` against a shaped link of the same rate.
 
     python benchmarks/papers/two_hosts/emulation.py --runs 3
-    python benchmarks/papers/two_hosts/emulation.py
 
-Each run is the demo, and then the same turns on two namespace hosts, with unmodified gloo. Without --runs it prints the
-stored results.
+Each run is the demo, and then the same turns on two namespace hosts, with unmodified gloo.
 """
 
 from __future__ import annotations
@@ -80,11 +78,10 @@ def table_of(path: Path) -> list[list[str]]:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--runs", type=int, default=0, help="to measure, in place of the stored ones")
+    parser.add_argument("--runs", type=int, default=3)
     parser.add_argument("--json", type=Path, default=RESULTS)
     given = parser.parse_args(arguments)
-    if given.runs:
-        measure(given.runs, given.json)
+    measure(given.runs, given.json)
     print_markdown("The demo, and its step over that of the shaped link", COLUMNS, table_of(given.json))
 
 
