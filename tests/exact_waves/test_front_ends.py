@@ -55,7 +55,8 @@ def test_twenty_updates_with_a_resume_are_those_of_ddp(name, size, tmp_path):
         torch.testing.assert_close(found, wanted, rtol=1e-4, atol=1e-5)
         assert_same(found[0], results[0][0][0])
     overlapped, num_steps = map(int, re.search(r"Waves: (\d+) of (\d+) steps overlapped", printed).groups())
-    assert num_steps == NUM_UPDATES - 2, printed  # no forward follows the last update of each half
+    # Only Lightning calls the wrapper again after the last update of each half, to validate.
+    assert num_steps == (NUM_UPDATES if name == "with_lightning" else NUM_UPDATES - 2), printed
     assert overlapped >= num_steps - 4, printed  # each half has a first update, and may have an evaluation
     assert int(re.search(r"Linear layers: (\d+)%", printed)[1]) < 90, printed
 
