@@ -2,6 +2,7 @@
 
 import ast
 import re
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -15,7 +16,7 @@ import wavelet.integrations.launcher.first_call
 import wavelet.integrations.launcher.models  # these register their patches, and the tape's
 from tests.support.logs import Log
 from tests.support.texts import Text, next_token, texts
-from wavelet._utils._torch.patches import PATCHES
+from wavelet._utils._torch.patches import PATCHES, lend_attribute
 
 ROOT = Path(__file__).parents[2]
 
@@ -82,3 +83,13 @@ def test_nothing_else_assigns_to_torch():
             if is_stored and ast.unparse(node).startswith(("torch.", "nn.", "dist.", "F.", "Tensor.")):
                 assignments.add((file.name, ast.unparse(node)))
     assert assignments == {("replays.py", "torch.random.__class__")}  # inside its patch
+
+
+def test_lent_attributes_may_end_in_any_order():
+    owner, first, second = type("Owner", (), {"call": len}), ExitStack(), ExitStack()
+    lend_attribute(first, owner, "call", min)
+    lend_attribute(second, owner, "call", max)
+    first.close()
+    assert owner.call is max
+    second.close()
+    assert owner.call is len

@@ -14,6 +14,8 @@ from typing import Any
 
 PATCHES: dict[str, Patch] = {}
 """All patches, by their names."""
+_overdue: dict[int, tuple[Any, Callable[[], None]]] = {}
+"""The lent values that have ended beneath another replacement, by their ids, each with the function that removes it."""
 
 
 class Patch:
@@ -99,8 +101,14 @@ def lend_attribute(stack: ExitStack, owner: Any, name: str, value: Any) -> None:
     """Give a class or a module an attribute, which it need not have had, until ``stack`` closes.
 
     This is for a patch that may end inside other code's replacement of the same attribute. That replacement then stays,
-    and its owner may bring ``value`` back, which must do no harm.
+    and its owner may bring ``value`` back, which must do no harm. If that owner has lent it too, both end together.
     """
     undo = partial(setattr, owner, name, vars(owner)[name]) if name in vars(owner) else partial(delattr, owner, name)
     setattr(owner, name, value)
-    stack.callback(lambda: undo() if vars(owner).get(name) is value else None)
+    stack.callback(_take_back, owner, name, value, undo)
+
+
+def _take_back(owner: Any, name: str, value: Any, undo: Callable[[], None]) -> None:
+    _overdue[id(value)] = value, undo
+    while (entry := _overdue.pop(id(vars(owner).get(name)), None)) is not None:
+        entry[1]()
