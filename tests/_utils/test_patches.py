@@ -17,6 +17,7 @@ import wavelet.integrations.launcher.models  # these register their patches, and
 from tests.support.logs import Log
 from tests.support.texts import Text, next_token, texts
 from wavelet._utils._torch.patches import PATCHES, lend_attribute
+from wavelet.exact_waves import ddp  # noqa: F401  (it registers the patches of the waves)
 
 ROOT = Path(__file__).parents[2]
 
