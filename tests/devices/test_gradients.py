@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from torch import nn
 
 from wavelet.devices.fingerprint import fingerprints, weighted_sums
-from wavelet.devices.gradients import add_, all_finite, divide_, mean_of_window, take_gradients
+from wavelet.devices.gradients import add_, all_finite, divide_, has_nonzero, mean_of_window, take_gradients
 
 quick = settings(max_examples=60, deadline=None, derandomize=True)
 numbers = st.floats(-8, 8, width=32)
@@ -105,6 +105,11 @@ def test_a_huge_gradient_is_finite():
     assert not all_finite([torch.ones(3), torch.tensor([1.0, float("nan")])])
     assert all_finite([])
     assert all_finite([None, torch.empty(0)])
+
+
+def test_a_gradient_whose_norm_underflows_is_not_zero():
+    assert has_nonzero(torch.full((3,), 1e-30))
+    assert not has_nonzero(torch.zeros(3))
 
 
 def test_gradients_are_given_up():

@@ -298,6 +298,22 @@ class KeepsStateDicts(Usual):
             self.seen.append(copy.deepcopy(self.saved))
 
 
+class StatesInOneStorage(Usual):
+    """Two layers' moments share a storage, as after loading a state that was saved from a flat buffer."""
+
+    cause = "shares the memory of a weight or of its optimizer state"
+
+    def clear(self, step):
+        super().clear(step)
+        states = [self.optimizer.state[self.weights[index]] for index in (1, 4)]
+        if step == 0:
+            flat = torch.cat([state["exp_avg"].flatten() for state in states])
+            for state, part in zip(states, flat.split([state["exp_avg"].numel() for state in states]), strict=True):
+                state["exp_avg"] = part.view_as(state["exp_avg"]).data
+        self.weights[1].sum()
+        self.seen.append(states[1]["exp_avg"].clone())
+
+
 class FirstRankReadsGradients(Usual):
     """It then clips gradients that have arrived, while the other ranks clip those that have not."""
 

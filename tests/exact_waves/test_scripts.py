@@ -143,6 +143,11 @@ def use_an_address(rank, size):
     loop = started_loop(rank)
     with torch._C.DisableTorchFunctionSubclass(), pytest.raises(RuntimeError, match="data pointer"):
         loop.weights[4].data_ptr()  # as an extension asks for it
+    loop.backward(3)
+    gradient = loop.weights[4].grad.view_as(loop.weights[4])  # as the manual advises
+    assert type(gradient) is torch.Tensor
+    assert ctypes.c_float.from_address(gradient.data_ptr()).value == gradient[0, 0]
+    loop.update(3), loop.clear(3), loop.step(4)
     fetched = loop.model.module[5].weight
     with torch._C.DisableTorchFunctionSubclass():
         assert ctypes.c_float.from_address(fetched.data_ptr()).value == fetched[0, 0]

@@ -45,13 +45,14 @@ def _search(tensors: Sequence[Tensor]) -> None:
 
 
 def _known_aliases(tensors: Sequence[Tensor]) -> dict[int, list[Tensor] | None]:
+    written = set(map(id, tensors))  # each of these waits for a bucket of its own, and cannot wait for another's too
     by_storage = defaultdict(list)
-    for other in list(_found):
+    for other in [other for other in _found if id(other) not in written]:
         if type(other) is Tensor and other.grad_fn is None and is_held_only_by_python(other):
             by_storage[storage_id_of(other)].append(other)
     aliases: dict[int, list[Tensor] | None] = {}
     for tensor in tensors:
-        others = [other for other in by_storage[storage_id_of(tensor)] if other is not tensor]
+        others = by_storage[storage_id_of(tensor)]
         is_exposed = not tensor.untyped_storage().resizable()  # as after NumPy has got its address
         aliases[id(tensor)] = others if len(others) + 1 == num_users_of_storage(tensor) and not is_exposed else None
     return aliases

@@ -110,7 +110,8 @@ class WaveHook:
             if id(weight) not in self._indexes:  # the script has replaced it since DDP began, as by tying weights
                 self._indexes[id(weight)] = len(self._weights)
                 self._weights.append(weight)
-            slot = Slot(self._indexes[id(weight)], end, end := end + weight.numel())
+            slot = Slot(self._indexes[id(weight)], end, end + weight.numel())
+            end = slot.end
             if slot.index in self._by_rows:
                 self._tables.append(weight)
             else:
@@ -173,7 +174,7 @@ def _connection_for(group: dist.ProcessGroup) -> tuple[Peering, Iterator[int]]:
 def _starting_batch_threads() -> Iterator[None]:
     """On Linux, keep the threads that start now from taking the core of one that computes whenever a packet arrives.
 
-    Gloo then reads more at a time, which halves its processor time at 1 Gbit/s.
+    Gloo then reads more at a time, and so takes less processor time on a slow link.
     """
     with ExitStack() as stack:
         with suppress(AttributeError, OSError):
