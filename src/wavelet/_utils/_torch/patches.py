@@ -14,7 +14,8 @@ from typing import Any
 
 PATCHES: dict[str, Patch] = {}
 """All patches, by their names."""
-_overdue: dict[int, tuple[Any, Callable[[], None]]] = {}
+_Lent = dict[int, tuple[Any, Callable[[], None]]]
+_overdue: _Lent = {}
 """The lent values that have ended beneath another replacement, by their ids, each with the function that removes it."""
 
 
@@ -105,10 +106,11 @@ def lend_attribute(stack: ExitStack, owner: Any, name: str, value: Any) -> None:
     """
     undo = partial(setattr, owner, name, vars(owner)[name]) if name in vars(owner) else partial(delattr, owner, name)
     setattr(owner, name, value)
-    stack.callback(_take_back, owner, name, value, undo)
+    stack.callback(_take_back, _overdue, owner, name, value, undo)
 
 
-def _take_back(owner: Any, name: str, value: Any, undo: Callable[[], None]) -> None:
-    _overdue[id(value)] = value, undo
-    while (entry := _overdue.pop(id(vars(owner).get(name)), None)) is not None:
+def _take_back(overdue: _Lent, owner: Any, name: str, value: Any, undo: Callable[[], None]) -> None:
+    """This uses no global name: a patch that nobody has ended ends at exit, after Python has cleared the modules."""
+    overdue[id(value)] = value, undo
+    while (entry := overdue.pop(id(vars(owner).get(name)), None)) is not None:
         entry[1]()
