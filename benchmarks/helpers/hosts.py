@@ -16,7 +16,7 @@ import time
 from collections.abc import Sequence
 from typing import IO
 
-from wavelet.planning.simulation.cluster_file import bits_per_second
+from wavelet._utils.text.quantities import bits_per_second
 from wavelet.tools.bench.hosts import Host, Hosts, why_not
 
 _PORT = "29500"

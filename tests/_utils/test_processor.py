@@ -23,7 +23,17 @@ def test_an_arm_processor_lacks_them_if_torch_says_so(machine, capabilities, lac
     monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: capabilities, raising=False)
     if capabilities is None:  # as in older versions
         monkeypatch.delattr(torch.cpu, "get_capabilities")
-    assert processor.current.__wrapped__().lacks_bf16_units == lacks
+    assert processor.current.__wrapped__().lacks_units_for(torch.bfloat16) == lacks
+
+
+@pytest.mark.skipif(platform.machine() != "x86_64", reason="the limit names instructions of x86")
+def test_onednns_limit_of_instructions_takes_the_units_away():
+    code = (
+        "from wavelet._utils._torch.processor import HALVES, current; "
+        "print([(current().lacks_units_for(dtype), current().compiles_each_shape(dtype)) for dtype in HALVES])"
+    )
+    printed = subprocess.check_output([sys.executable, "-c", code], env=os.environ | {"ONEDNN_MAX_CPU_ISA": "AVX2"})
+    assert printed.strip() == b"[(True, False), (True, False)]"
 
 
 @pytest.mark.parametrize(
@@ -37,6 +47,7 @@ def test_an_arm_processor_lacks_them_if_torch_says_so(machine, capabilities, lac
 )
 def test_amx_counts_only_if_the_system_grants_it(has_tiles, is_granted, has_vectors, units, monkeypatch):
     monkeypatch.setattr(platform, "machine", lambda: "x86_64")
+    monkeypatch.setattr(processor, "_onednn_multiplies", lambda dtype: True)
     monkeypatch.setattr(torch.cpu, "_is_amx_tile_supported", lambda: has_tiles)
     monkeypatch.setattr(torch.cpu, "_init_amx", lambda: is_granted)
     monkeypatch.setattr(torch.cpu, "_is_avx512_bf16_supported", lambda: has_vectors)

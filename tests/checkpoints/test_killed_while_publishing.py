@@ -64,7 +64,8 @@ def test_what_a_kill_leaves(there, begin, step, keep, tmp_path, photographed):
         with wavelet.Checkpoints(copy, keep=1) as checkpoints:
             found.append(checkpoints.load().values["number"])
             checkpoints.save(30, number=30)
-        assert steps_in(copy) == names(30)
+        is_back = step == 10 and "new" in found
+        assert steps_in(copy) == [f"{name}.abandoned" for name in names(10, 20) if is_back] + names(30)
     num_old = found.index("new")
     assert num_old > 0
     assert found == [max(there)] * num_old + ["new"] * (len(found) - num_old)

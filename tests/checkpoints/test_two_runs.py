@@ -1,8 +1,10 @@
 """Two runs in one folder: the second is refused, and removes nothing."""
 
+import errno
 import os
 import socket
 import subprocess
+from unittest import mock
 
 import pytest
 
@@ -61,6 +63,14 @@ def test_one_process_may_have_two(tmp_path):
     second.save(30, number=30)
     second.close()
     assert steps_in(tmp_path) == names(20, 30)
+
+
+def test_a_file_system_without_locks_keeps_nobody_out(other, tmp_path, monkeypatch):
+    monkeypatch.setattr("fcntl.flock", mock.Mock(side_effect=OSError(errno.ENOSYS, "no locks")))
+    with wavelet.Checkpoints(tmp_path / "run") as checkpoints:
+        checkpoints.load()
+        checkpoints.save(20, number=20)
+    assert steps_in(tmp_path / "run") == names(10, 20)
 
 
 def test_without_locks_nothing_of_another_run_is_removed(tmp_path, monkeypatch):

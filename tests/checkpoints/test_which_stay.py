@@ -36,16 +36,30 @@ def test_only_one_copy_is_held(slow_writing, tmp_path, monkeypatch):
     assert events == ["copied", "published"] * 3
 
 
-def test_a_run_goes_on_from_an_older_one(tmp_path):
-    """What came after it is of a past that did not happen: it goes when the next is complete, not before."""
-    fill(tmp_path, 10, 20, 30)
-    with wavelet.Checkpoints(tmp_path) as checkpoints:
+@pytest.mark.parametrize("step", [10, 15, 20, 40])
+def test_a_run_that_goes_back_keeps_the_later_ones(step, tmp_path):
+    folder = tmp_path / "run"
+    fill(folder, 10, 20, 30)
+    with wavelet.Checkpoints(folder, keep=1) as checkpoints:
         checkpoints.load(10)
-        assert steps_in(tmp_path) == names(10, 20, 30)
-        checkpoints.save(15, number=15)
-        checkpoints.wait()
-        assert steps_in(tmp_path) == names(10, 15)
-        assert checkpoints.latest() == 15
+        assert steps_in(folder) == names(10, 20, 30)
+        with pytest.warns(UserWarning, match=r"later checkpoints \(20, 30\) are kept as .*step-\*\.abandoned"):
+            checkpoints.save(step, number="new")
+        assert (checkpoints.latest(), checkpoints.load().values["number"]) == (step, "new")
+        checkpoints.save(50, number=50)
+    assert steps_in(folder) == ["step-00000020.abandoned", "step-00000030.abandoned", *names(50)]
+    (tmp_path / "other").mkdir()
+    (folder / "step-00000020.abandoned").rename(tmp_path / "other/step-00000020")
+    assert wavelet.Checkpoints(tmp_path / "other").load().values["number"] == 20
+
+
+def test_going_back_twice_keeps_both_runs(tmp_path):
+    fill(tmp_path, 10, 20)
+    for _ in range(2):
+        with wavelet.Checkpoints(tmp_path) as checkpoints, pytest.warns(UserWarning, match="has gone back"):
+            checkpoints.load(10)
+            checkpoints.save(20, number="new")
+    assert steps_in(tmp_path) == [*names(10, 20), "step-00000020.abandoned", "step-00000020.abandoned1"]
 
 
 def test_another_run_is_not_overwritten_by_mistake(tmp_path):

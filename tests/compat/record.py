@@ -1,12 +1,9 @@
-"""Records what a release exports and stores: ``python -m tests.compat.record VERSION``.
+"""Records what a release stores: ``python -m tests.compat.record VERSION``.
 
 The source of its commit in `RELEASES` runs `programs`, and the result is written to ``releases/VERSION.tar.xz``.
 """
 
-import importlib
-import json
 import os
-import pkgutil
 import shutil
 import subprocess
 import sys
@@ -19,8 +16,13 @@ import torch.distributed as dist
 
 import wavelet
 
-from . import fast_paths, json_keys, programs, surface
+from . import fast_paths, programs
 from .conftest import RELEASES
+
+try:
+    from wavelet.tools.cli import app as command_line
+except ImportError:  # an early release
+    from wavelet.cli import app as command_line
 
 
 def record_program(program, folder, rank=0):
@@ -43,17 +45,6 @@ def record_rank(rank, version, root):
     dist.destroy_process_group()
 
 
-def record_surface(root):
-    found = list(pkgutil.walk_packages(wavelet.__path__, "wavelet."))
-    packages = ["wavelet", *(each.name for each in found if each.ispkg)]
-    described = {
-        "documented": {name: surface.parameters(name) for name in surface.documented(root)},
-        "exported": {name: getattr(importlib.import_module(name), "__all__", []) for name in packages},
-        "commands": surface.commands(),
-    }
-    (root / "out/surface.json").write_text(json.dumps(described, indent=1))
-
-
 def record(version, root):
     assert root in Path(wavelet.__file__).parents
     out = root / "out"
@@ -61,17 +52,11 @@ def record(version, root):
     for name in programs.names(programs.ONE_RANK, version):
         record_program(programs.ONE_RANK[name], out / "one-rank" / name)
     for name in programs.train_names(version):
-        assert surface.command_line.run(programs.train_command(name, out / "train" / name, 7)) == 0
+        assert command_line.run(programs.train_command(name, out / "train" / name, 7)) == 0
         copy = shutil.copytree(out / "train" / name, root / name)
-        assert (
-            surface.command_line.run([*programs.train_command(name, copy, 16), "--json", f"{out}/train/{name}.json"])
-            == 0
-        )
+        assert command_line.run([*programs.train_command(name, copy, 16), "--json", f"{out}/train/{name}.json"]) == 0
     for name, arguments in programs.JSON_COMMANDS.items():
-        assert surface.command_line.run([name, *arguments, "--json", f"{out}/{name}.json"]) == 0
-    keys = {name: json_keys.written_by(name) for name in json_keys.names(version)}
-    (out / "keys.json").write_text(json.dumps(keys))
-    record_surface(root)
+        assert command_line.run([name, *arguments, "--json", f"{out}/{name}.json"]) == 0
     if version in fast_paths.RELEASES:
         fast_paths.record(out / "fast-paths")
 
@@ -79,7 +64,7 @@ def record(version, root):
 def main(version):
     commit = RELEASES[version]
     with tempfile.TemporaryDirectory() as root:
-        subprocess.run(["git", "archive", "-o", f"{root}/release.zip", commit, "src", "docs", "README.md"], check=True)
+        subprocess.run(["git", "archive", "-o", f"{root}/release.zip", commit, "src"], check=True)
         shutil.unpack_archive(f"{root}/release.zip", root)
         environment = os.environ | {"PYTHONPATH": f"{root}/src", "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
         subprocess.run([sys.executable, "-m", __spec__.name, version, root], check=True, env=environment)

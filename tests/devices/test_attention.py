@@ -13,11 +13,11 @@ from torch.nn import functional as F
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from tests.support.compilers import has_kernels
+from wavelet._utils.native.compilers import find_compiler
 from wavelet.devices.attention.function import Arguments, RangedAttention, Settings
 from wavelet.devices.attention.native import NativeAttention
 from wavelet.devices.attention.portable import PortableAttention
 from wavelet.devices.attention.problem import Dropout, PackedRows, Ranges
-from wavelet.devices.building import find_compiler
 
 EPSILON = torch.finfo(torch.float32).eps
 LEAST = torch.finfo(torch.float32).min

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.processes import completed, run_code, started
+from wavelet._utils.native.compilers import find_compiler
 from wavelet.devices import allocator
 
 HERE = Path(__file__).parent
@@ -17,7 +18,7 @@ SOURCES = Path(allocator.__file__).parent
 
 pytestmark = [
     pytest.mark.skipif(not sys.platform.startswith("linux"), reason="the pool is for Linux"),
-    pytest.mark.skipif(allocator.find_compiler() is None, reason="needs a C++ compiler"),
+    pytest.mark.skipif(find_compiler() is None, reason="needs a C++ compiler"),
 ]
 
 
@@ -298,7 +299,7 @@ def test_the_arena_under_sanitizers(tmp_path, sanitizers):
     program = tmp_path / "fuzz"
     flags = ["-std=c++20", "-g", "-O1", f"-fsanitize={sanitizers}", "-fno-sanitize-recover=all", "-pthread"]
     source = [str(HERE / "pool_fuzz.cpp"), f"-I{SOURCES}", "-o", str(program)]
-    built = subprocess.run([*allocator.find_compiler(), *flags, *source], capture_output=True, text=True, check=False)
+    built = subprocess.run([*find_compiler(), *flags, *source], capture_output=True, text=True, check=False)
     if built.returncode != 0 and "cannot find" in built.stderr:
         pytest.skip("the compiler has no sanitizers")
     assert built.returncode == 0, built.stderr

@@ -81,7 +81,7 @@ def test_the_speed_of_tick_tock():
     stored = json.loads((ROOT / "benchmarks/papers/paper/data_parallel.json").read_text(encoding="utf-8"))
     speeds = []
     for model in stored["paper"]:
-        rows = (model["rows"][f"{system}, 4 batches per update"] for system in ("plain", "exact tick-tock"))
+        rows = (model["rows"][f"{system}, 4 batches per update"] for system in ("plain", "overlapped accumulation"))
         rounds = zip(*(row["seconds_per_sample"] for row in rows), strict=True)
         speeds.append(statistics.median(plain / ours for plain, ours in rounds))
     assert f"averages {statistics.geometric_mean(speeds):.2f}× the plain loop's speed" in README

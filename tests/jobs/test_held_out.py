@@ -5,7 +5,7 @@ import random
 import pytest
 
 from wavelet.jobs import reading_record
-from wavelet.jobs.datafile import Examples
+from wavelet.jobs.data.examples import Examples
 from wavelet.jobs.held_out import split_indexes
 from wavelet.jobs.reading_record import ReadingRecord
 from wavelet.jobs.settings import FineTuning, TrainingData

@@ -19,7 +19,7 @@ from wavelet._utils._torch import processor, profiler, self_tests
 from wavelet._utils.native import compilers, recipe
 from wavelet._utils.text.terminal import quoted, tolerate_any_character
 from wavelet.batch import cost
-from wavelet.checkpoints import folder, index
+from wavelet.checkpoints import index
 from wavelet.devices import library_cache
 from wavelet.devices.attention.problem import Ranges
 from wavelet.devices.attention.speed import is_faster
@@ -77,15 +77,6 @@ def test_a_pass_and_a_failure_differ_in_any_encoding(encoding, shown):
     tolerate_any_character(stream)
     print("✓ ✗ 2× é 日", end="", file=stream, flush=True)
     assert stream.buffer.getvalue().decode(encoding) == shown
-
-
-def test_windows_refuses_a_folder_whose_lock_it_cannot_take(monkeypatch, tmp_path):
-    (tmp_path / ".lock").write_text("process 7")
-    monkeypatch.setattr(sys, "platform", "win32")
-    msvcrt = SimpleNamespace(LK_NBLCK=2, locking=mock.Mock(side_effect=PermissionError))
-    monkeypatch.setattr(folder, "msvcrt", msvcrt, raising=False)
-    with pytest.raises(ValueError, match="process 7 saves checkpoints"):
-        folder.lock(tmp_path)
 
 
 def test_a_mac_flushes_the_cache_of_its_drive(monkeypatch, tmp_path):

@@ -15,10 +15,10 @@ from wavelet._utils._torch.autograd import is_in_backward
 from wavelet._utils._torch.processor import Bf16Units
 from wavelet.devices.products import split
 
-_XEON = {"mkl_vendor": "GenuineIntel", "has_float16_tiles": False, "has_apple_unit": False}
+_XEON = {"mkl_vendor": "GenuineIntel", "has_float16_units": False, "has_float16_tiles": False, "has_apple_unit": False}
 """The processors below set every field but ``vectors``, or a test's outcome would depend on the machine. They are
 Intel's, since on AMD's the machine's ``vectors`` would decide whether linear layers get Wavelet's kernel."""
-WITH_AMX = {**_XEON, "bf16_units": Bf16Units.AMX}
+WITH_AMX = {**_XEON, "has_float16_units": True, "bf16_units": Bf16Units.AMX}
 WITH_BF16_VECTORS = {**_XEON, "bf16_units": Bf16Units.AVX512}
 WITHOUT_BF16 = {**_XEON, "bf16_units": Bf16Units.NONE}
 

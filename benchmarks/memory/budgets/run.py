@@ -30,7 +30,7 @@ import torch
 import wavelet
 from wavelet.devices import allocator
 from wavelet.jobs import FineTuning, load
-from wavelet.jobs.datafile import Examples
+from wavelet.jobs.data.examples import Examples
 from wavelet.jobs.pretrained import text_job
 from wavelet.jobs.suite import JOBS
 from wavelet.tools.bench import scripts

@@ -26,7 +26,7 @@ from torch.nn import functional as F
 
 from wavelet.devices.allocator import install_pool
 from wavelet.jobs import FineTuning, Job, pretrained
-from wavelet.jobs.datafile import Examples
+from wavelet.jobs.data.examples import Examples
 from wavelet.jobs.loops import PlainLoop, WavesLoop
 from wavelet.jobs.settings import TrainingData
 from wavelet.tools.bench.scripts import print_markdown

@@ -15,7 +15,6 @@ def export_lazily(package: str, /, **homes: str) -> None:
         homes: The location of each exported name, as ``module:name`` with the module's path inside the package.
     """
     namespace = vars(sys.modules[package])
-    look_further = namespace.get("__getattr__")
 
     def look_up(name: str) -> Any:
         if name in homes:
@@ -24,9 +23,7 @@ def export_lazily(package: str, /, **homes: str) -> None:
             return namespace[name]
         if name.isidentifier() and not name.startswith("__") and importlib.util.find_spec(f"{package}.{name}"):
             return importlib.import_module(f"{package}.{name}")
-        if look_further is None:
-            raise AttributeError(f"module {package!r} has no attribute {name!r}")
-        return look_further(name)
+        raise AttributeError(f"module {package!r} has no attribute {name!r}")
 
     namespace["__getattr__"] = look_up
     namespace["__dir__"] = lambda: sorted({*namespace, *namespace.get("__all__", ()), *homes})

@@ -120,7 +120,7 @@ class Checkpoints:
         replicated state and rank 0's buffers, and accumulated gradients are dropped with a warning. Existing ranks keep
         their random state, and new ranks derive theirs from rank 0's.
 
-        Checkpoints later than ``step`` are removed when the next save completes.
+        When the next save completes, the checkpoints after ``step`` are renamed to ``*.abandoned``, and stay.
 
         Args:
             step: The step to load. All ranks use rank 0's value.
@@ -143,7 +143,7 @@ class Checkpoints:
                 loaded, states, dropped = self._ranks.together(read, f"step {candidate} was not loaded")
                 break
             except NewerFormatError:
-                raise  # Do not fall back to an older checkpoint, since the next save would then remove the newer one.
+                raise  # Do not fall back to an older checkpoint, since the run would then abandon the newer one.
             except CheckpointError as error:
                 self._folder.unread.add(candidate)
                 if number == len(candidates) - 1:
@@ -238,6 +238,11 @@ class Checkpoints:
             self._folder.prepare(step)
         except OSError as error:
             raise CheckpointError(f"step {step} was not saved in {self._folder.path} ({reason(error)}).") from error
+        if later := self._folder.steps_to_abandon():
+            self._warn(
+                f"The run has gone back, so its later checkpoints ({', '.join(map(str, later))}) are kept as "
+                f"{self._folder.path / 'step-*.abandoned'}. Remove them once you no longer need them."
+            )
 
     # On all ranks.
 

@@ -1,4 +1,4 @@
-"""Manages the checkpoint folder: it names, locks, validates and prunes checkpoints, and publishes them by renaming."""
+"""Manages the checkpoint folder: it names, validates and prunes checkpoints, and publishes them by renaming."""
 
 from __future__ import annotations
 
@@ -7,23 +7,14 @@ import itertools
 import os
 import re
 import shutil
-import socket
-import sys
-import weakref
 from pathlib import Path
 
+from wavelet.checkpoints.locks import Lock, lock
 from wavelet.checkpoints.ranks import reason
 
-if sys.platform == "win32":
-    import msvcrt
-else:
-    import fcntl
-
 _NAME = re.compile(r"step-(\d{8,})")
-_ASIDE = re.compile(r"\.step-(\d{8,})\.until-(\d{8,})")
+_ASIDE = re.compile(r"\.step-(\d{8,})\.(?P<kind>until|abandoned-at)-(?P<replacement>\d{8,})")
 _DISCARDED = ".discarded"
-_LOCKED_BYTE = 2**20
-"""On Windows nobody else can read what is locked, so this lies far behind the name of the lock's owner."""
 
 
 class Folder:
@@ -32,6 +23,9 @@ class Folder:
     A checkpoint that is about to be replaced is *set aside* by renaming it. For example,
     ``.step-00000070.until-00000050`` counts as the checkpoint of step 70 until that of step 50 is in place. So killing
     the process at any moment loses no complete checkpoint.
+
+    If a run has gone back to an older step, the later checkpoints are *abandoned*. They are set aside as
+    ``.step-00000070.abandoned-at-00000050``, and then stay for good as ``step-00000070.abandoned``.
 
     Args:
         path: The folder, which the first save creates.
@@ -78,8 +72,12 @@ class Folder:
         self._lock = None
 
     def go_on_from(self, step: int | None) -> None:
-        """Mark the checkpoints after ``step``, or all of them, to be replaced by the next one."""
+        """Let the next save abandon the checkpoints after ``step``, or without a step replace all checkpoints."""
         self._previous_step, self._known_steps = step, set(self.steps())
+
+    def steps_to_abandon(self) -> list[int]:
+        """Return the steps of the readable checkpoints that the next save abandons."""
+        return [step for step in self.steps() if self._is_abandoned(step) and self._is_readable(step)]
 
     def prepare(self, step: int) -> None:
         """Claim the folder, and clean up the renames and partial writes that a killed process left behind.
@@ -104,7 +102,7 @@ class Folder:
                 _remove(left)
 
     def publish(self, step: int, keep: int) -> None:
-        """Rename the written checkpoint into place, replace later ones, and keep only the last ``keep``.
+        """Rename the written checkpoint into place, set later ones aside, and keep only the last ``keep``.
 
         Unreadable checkpoints are kept under another name, unless a new run replaces all checkpoints.
 
@@ -151,7 +149,7 @@ class Folder:
         """Return the path of each checkpoint by its step, including those that are set aside and still count."""
         names = self._names()
         there = {int(match[1]): self.path / match[0] for match in map(_NAME.fullmatch, names) if match}
-        aside = [match for match in map(_ASIDE.fullmatch, names) if match and int(match[2]) not in there]
+        aside = [match for match in map(_ASIDE.fullmatch, names) if match and int(match["replacement"]) not in there]
         return there | {int(match[1]): self.path / match[0] for match in aside}
 
     def _set_aside(self, step: int, until: int, *, spare: bool) -> None:
@@ -160,25 +158,31 @@ class Folder:
         With ``spare``, an unreadable checkpoint is kept permanently instead, with the suffix ``.unreadable``.
         """
         path = self._named(step)
-        if not spare or self._is_readable(step):
-            path.rename(self.path / f".step-{step:08d}.until-{until:08d}")
-            return
-        names = (path.with_name(f"{path.name}.unreadable{number or ''}") for number in itertools.count())
-        path.rename(next(name for name in names if not os.path.lexists(name)))
+        if spare and not self._is_readable(step):
+            _rename_to_free(path, f"{path.name}.unreadable")
+        else:
+            kind = "abandoned-at" if self._is_abandoned(step) else "until"
+            path.rename(self.path / f".step-{step:08d}.{kind}-{until:08d}")
 
     def _settle(self) -> None:
-        """Remove each checkpoint that was set aside if its replacement exists, and otherwise rename it back."""
+        """Remove or abandon each checkpoint that was set aside if its replacement exists, or else rename it back."""
         there = self._places()
         aside = [match for match in map(_ASIDE.fullmatch, self._names()) if match]
-        for match in sorted(aside, key=lambda match: match[1] == match[2]):  # while it is missing, the others count
+        aside.sort(key=lambda match: match[1] == match["replacement"])  # while it is missing, the others count
+        for match in aside:
             path, step = self.path / match[0], int(match[1])
             if there.get(step) == path:
                 path.rename(self._named(step))
-            else:
+            elif match["kind"] == "until":
                 _discard(path)
+            else:
+                _rename_to_free(path, f"{self._named(step).name}.abandoned")
 
     def _is_later(self, step: int) -> bool:
         return self._previous_step is None or step > self._previous_step
+
+    def _is_abandoned(self, step: int) -> bool:
+        return self._previous_step is not None and step > self._previous_step
 
     def _is_readable(self, step: int) -> bool:
         return step not in self.unread and flaw(self._named(step)) is None
@@ -213,8 +217,13 @@ def _discard(path: Path) -> None:
     try:
         _remove(path)
     except OSError:
-        names = (path.with_name(f"{_DISCARDED}-{number}") for number in itertools.count())
-        path.rename(next(name for name in names if not os.path.lexists(name)))
+        _rename_to_free(path, _DISCARDED)
+
+
+def _rename_to_free(path: Path, name: str) -> None:
+    """Rename a file or folder, with a number after the new name if that is taken."""
+    names = (path.with_name(f"{name}{number or ''}") for number in itertools.count())
+    path.rename(next(free for free in names if not os.path.lexists(free)))
 
 
 def _remove(path: Path) -> None:
@@ -232,70 +241,3 @@ def _sync(path: Path) -> None:
             os.fsync(descriptor)
         finally:
             os.close(descriptor)
-
-
-def _lock_file(descriptor: int) -> None:
-    """Lock a file. Raise `BlockingIOError` if another process holds it, or `OSError` if locks are unsupported."""
-    if sys.platform == "win32":
-        os.lseek(descriptor, _LOCKED_BYTE, os.SEEK_SET)
-        try:
-            msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1)
-        except PermissionError as error:
-            raise BlockingIOError from error
-    else:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-
-
-class Lock:
-    """A file lock that lasts as long as this object. The system releases it if the process is killed, on NFS too.
-
-    Some network file systems have no such locks: nobody is kept out there.
-    """
-
-    def __init__(self, path: Path) -> None:
-        self.file = path.open("a+")
-        try:
-            _lock_file(self.file.fileno())
-        except BlockingIOError:
-            with self.file:
-                self.file.seek(0)
-                owner = self.file.read() or "another process"
-            raise ValueError(
-                f"{owner} saves checkpoints in {path.parent}: wait until it has ended, or give another folder."
-            ) from None
-        except OSError:  # there are no locks
-            pass
-        self.file.truncate(0)
-        self.file.write(f"process {os.getpid()} on {socket.gethostname()}")
-        self.file.flush()
-
-    def __del__(self) -> None:
-        if hasattr(self, "file"):
-            self.file.close()
-
-
-_held: weakref.WeakValueDictionary[tuple[int, int], Lock] = weakref.WeakValueDictionary()
-
-
-def lock(folder: Path) -> Lock:
-    """Lock ``folder``, and return the lock, which all callers in this process share.
-
-    Raises:
-        ValueError: Another process holds the lock. The message names that process.
-    """
-    found = folder.stat()
-    held = _held.get((found.st_dev, found.st_ino))
-    if held is None:
-        held = _held[found.st_dev, found.st_ino] = Lock(folder / ".lock")
-    return held
-
-
-def _forget() -> None:
-    """Drop the locks in a forked child, such as a loader's worker, which could otherwise hold them for too long."""
-    for held in list(_held.values()):
-        held.file.close()
-    _held.clear()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_forget)

@@ -23,10 +23,9 @@ from typing import NamedTuple
 
 import torch
 
-from wavelet._utils.native.compilers import find_compiler as find_compiler  # noqa: PLC0414  (released under this module)
-from wavelet._utils.native.compilers import system_compilers
+from wavelet._utils.native.compilers import BuildFailed, system_compilers
 from wavelet._utils.text.warnings import AllocatorWarning, warn
-from wavelet.devices.building import BuildFailed, load_library
+from wavelet.devices.building import load_library
 
 VARIABLE = "WAVELET_CPU_ALLOCATOR"
 

@@ -77,6 +77,18 @@ def map_tensors(
     return map_paths(value, lambda _, leaf: change(leaf), opens, copies=copies)
 
 
+def leaves_seen_by(walk: Callable[..., Any], value: Any, **options: Any) -> list[Any]:
+    """Return the leaves that a function such as `map_tensors` visits in ``value``, in its order."""
+    leaves: list[Any] = []
+
+    def keep(leaf: Any) -> Any:
+        leaves.append(leaf)
+        return leaf
+
+    walk(value, keep, **options)
+    return leaves
+
+
 def is_array_of_numbers(value: Any) -> bool:
     """Whether a leaf is a NumPy array with at least one dimension, whose values a tensor can hold."""
     return type(value) is numpy.ndarray and value.ndim > 0 and value.dtype.kind in "biuf" and value.itemsize <= 8
@@ -242,15 +254,7 @@ def tensors_in(value: Any) -> list[Tensor]:
     """Return the tensors in containers, and in objects that have a ``to(device)`` method or hold only plain data."""
     if flat := _flat_tensors(value):
         return flat
-    found: list[Tensor] = []
-
-    def keep(item: Any) -> Any:
-        if isinstance(item, Tensor):
-            found.append(item)
-        return item
-
-    map_inside(value, keep, enters=_is_batch)
-    return found
+    return [leaf for leaf in leaves_seen_by(map_inside, value, enters=_is_batch) if isinstance(leaf, Tensor)]
 
 
 def reachable_tensors(roots: Iterable[Any]) -> Iterator[Tensor]:

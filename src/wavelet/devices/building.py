@@ -14,10 +14,9 @@ from torch import Tensor
 
 from wavelet._utils._torch import processor
 from wavelet._utils._torch.openmp import openmp_entry
+from wavelet._utils._torch.tensors import relative_error
 from wavelet._utils.native import recipe
-from wavelet._utils.native.compilers import BuildFailed as BuildFailed  # noqa: PLC0414  (released under this module)
-from wavelet._utils.native.compilers import Compiler, how_to_get_compiler, kernel_compilers
-from wavelet._utils.native.compilers import find_compiler as find_compiler  # noqa: PLC0414  (likewise)
+from wavelet._utils.native.compilers import BuildFailed, Compiler, how_to_get_compiler, kernel_compilers
 from wavelet._utils.text.warnings import KernelWarning, warn
 from wavelet.devices import library_cache
 
@@ -173,6 +172,6 @@ def _compare_sizes(library: ctypes.CDLL, name: str, structure: type[ctypes.Struc
 
 def _compare_with_torch(kernel: LoadedKernel, trial: Trial) -> None:
     for found, wanted in trial(kernel):
-        error = float((found - wanted).detach().norm() / wanted.detach().norm())
+        error = relative_error(found, wanted)
         if not error <= _TOLERANCE:  # NaN fails too
             raise BuildFailed(f"it differs from torch by {error:.2g}, so set CXX to another compiler")

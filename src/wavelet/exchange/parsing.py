@@ -66,16 +66,14 @@ def choice_of(text: str) -> functools.partial[Choice]:
     return functools.partial(kind, *positional, **named)
 
 
-def complete_choice_of(text: str, **more: Any) -> functools.partial[Choice]:
-    """Like `choice_of`, with ``more`` arguments; also raise a ValueError if a required one is missing."""
-    make: Any = choice_of(text)
-    if twice := sorted(make.keywords.keys() & more.keys()):
-        raise ValueError(f"{text} makes no sense: {twice[0]} is given twice")
+def complete_choice_of(text: str) -> functools.partial[Choice]:
+    """Like `choice_of`, but also raise a ValueError if a required argument is missing."""
+    make = choice_of(text)
     try:
-        inspect.signature(make.func.__init__).bind(None, *make.args, **make.keywords, **more)
+        inspect.signature(make.func).bind(*make.args, **make.keywords)
     except TypeError as error:
         raise ValueError(f"{text} makes no sense: {error}") from None
-    return functools.partial(make, **more)
+    return make
 
 
 def _arguments(source: str) -> tuple[list[Any], dict[str, Any]]:

@@ -13,8 +13,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from wavelet.jobs.data import image_tables, true_labels
-from wavelet.jobs.data.examples import DataRequest, check_form
-from wavelet.jobs.data.examples import Examples as Examples  # noqa: PLC0414  (released under this module)
+from wavelet.jobs.data.examples import DataRequest, Examples, check_form
 from wavelet.jobs.data.image_examples import read_image_folders
 from wavelet.jobs.data.image_sources import find_tables, note_on_table
 from wavelet.jobs.data.image_tree import ImageTree

@@ -10,8 +10,8 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, DistributedSampler
 
 from wavelet.jobs.batches import num_ranks, own_rank
+from wavelet.jobs.data.examples import Examples
 from wavelet.jobs.data.image_files import ImageSource
-from wavelet.jobs.datafile import Examples
 from wavelet.jobs.image_size import common_shape, fitted_to, load_processor, trains_on_one_image
 from wavelet.jobs.learning_rate import DefaultRates
 from wavelet.jobs.pixels import PixelReader

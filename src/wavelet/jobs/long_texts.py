@@ -15,10 +15,12 @@ from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
 
 from wavelet.jobs.batches import RandomBatches
-from wavelet.jobs.datafile import Examples
+from wavelet.jobs.data.examples import Examples
 from wavelet.jobs.job import Job
+from wavelet.jobs.lora import with_lora
 from wavelet.jobs.objectives import Batch, contrastive_loss, job_of, padded_batch, paired_batch
-from wavelet.jobs.pretrained import FineTuning, classification_loss, load_model, load_tokenizer, with_lora
+from wavelet.jobs.pretrained import classification_loss, load_model, load_tokenizer
+from wavelet.jobs.settings import FineTuning
 from wavelet.jobs.tokens import IGNORED
 
 _MOST_FOR_ENCODER, _MOST_FOR_DECODER = 3, 4

@@ -14,9 +14,11 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from wavelet.jobs.batches import RandomBatches
-from wavelet.jobs.datafile import Examples
+from wavelet.jobs.data.examples import Examples
 from wavelet.jobs.job import Job
-from wavelet.jobs.pretrained import FineTuning, adamw, classification_loss, load_model, load_tokenizer, with_lora
+from wavelet.jobs.lora import with_lora
+from wavelet.jobs.pretrained import adamw, classification_loss, load_model, load_tokenizer
+from wavelet.jobs.settings import FineTuning
 from wavelet.jobs.tokens import IGNORED
 
 Batch = dict[str, Tensor]

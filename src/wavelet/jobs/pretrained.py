@@ -19,20 +19,18 @@ from torch.utils.data import DataLoader, DistributedSampler
 from wavelet._utils.phases import Phase, in_phase
 from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.batches import num_ranks, own_rank
+from wavelet.jobs.data.examples import Examples
 from wavelet.jobs.data.kinds import are_classes
 from wavelet.jobs.data.values import printable, spread
-from wavelet.jobs.datafile import Examples
-from wavelet.jobs.hub import ModelUnavailable as ModelUnavailable  # noqa: PLC0414  # released under this path too
 from wavelet.jobs.hub import from_pretrained, quiet_transformers, require
 from wavelet.jobs.job import Evaluation, Job, Loss, evaluate, set_seeds
 from wavelet.jobs.learning_rate import DefaultRates
-from wavelet.jobs.lora import with_lora as with_lora  # noqa: PLC0414  # likewise
+from wavelet.jobs.lora import with_lora
 from wavelet.jobs.pixels import PixelReader
 from wavelet.jobs.reading_record import ReadingRecord
-from wavelet.jobs.settings import FineTuning as FineTuning  # noqa: PLC0414  # released under this path too
-from wavelet.jobs.settings import TrainingData
+from wavelet.jobs.settings import FineTuning, TrainingData
 from wavelet.jobs.summary import part_lines
-from wavelet.jobs.target_scale import TargetScale, prepare_head, warn_of_large_mean
+from wavelet.jobs.target_scale import TargetScale, has_head_beside_backbone, prepare_head, warn_of_large_mean
 from wavelet.jobs.tokens import IGNORED, Sample, collate, describe, tokenize
 
 _MAX_LENGTH = 512
@@ -186,7 +184,11 @@ def text_job(
     model, new_weights = load_with_new_weights(kind, source, seed, config=config, ignore_mismatched_sizes=has_head)
     size = min(batch_size or default_batch_size(examples.task, takes_images=False), len(samples))
     target_scale = None
-    if examples.scores and data.rules.scales_targets:
+    if (
+        examples.scores
+        and data.rules.scales_targets
+        and (data.rules.scales_inner_heads or has_head_beside_backbone(model))
+    ):
         targets = [cast("float", sample.target) for sample in samples]
         warn_of_large_mean(targets, model)
         target_scale = TargetScale.of(targets, model)

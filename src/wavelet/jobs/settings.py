@@ -13,13 +13,13 @@ from typing import NamedTuple
 
 from wavelet._utils.phases import Phase, in_phase
 from wavelet.jobs.data.choices import keeping_own_keys
-from wavelet.jobs.data.examples import DataRequest
+from wavelet.jobs.data.examples import DataRequest, Examples
 from wavelet.jobs.data.names import Columns, normalize
 from wavelet.jobs.data.rows import parse_condition
 from wavelet.jobs.data.sources import TRAINING_DATA, VALIDATION_DATA
 from wavelet.jobs.data.templates import Template
 from wavelet.jobs.data.wrapped import RowsIn
-from wavelet.jobs.datafile import Examples, read_request
+from wavelet.jobs.datafile import read_request
 from wavelet.jobs.held_out import split_indexes
 from wavelet.jobs.model_inputs import takes_only_images
 from wavelet.jobs.summary import summarize
@@ -36,15 +36,17 @@ class DataRules(NamedTuple):
     Args:
         groups_copies: Whether the held-out part has all copies of an input or none.
         scales_targets: Whether a regression trains on standardized targets.
+        scales_inner_heads: Whether it also does if the model keeps its head inside its backbone.
     """
 
     groups_copies: bool = False
     scales_targets: bool = False
+    scales_inner_heads: bool = False
 
 
 RELEASED_RULES = DataRules()
 """The rules of a job that a program builds, whose own checkpoints and predictions may depend on them."""
-NEW_RUN_RULES = DataRules(groups_copies=True, scales_targets=True)
+NEW_RUN_RULES = DataRules(groups_copies=True, scales_targets=True, scales_inner_heads=True)
 """The rules with which ``wavelet train`` starts a run."""
 
 

@@ -12,11 +12,12 @@ from torch import Tensor
 
 from wavelet.jobs.batches import RandomBatches
 from wavelet.jobs.catalogue import BANKING, BENCHMARK, DEMO, GSM8K, IN_MEAN, JOBS, LONG, MINILM, SUITES, Entry
-from wavelet.jobs.datafile import Examples
+from wavelet.jobs.data.examples import Examples
 from wavelet.jobs.job import Job
 from wavelet.jobs.long_texts import chat_job, document_lm_job, documents_job, retrieval_job
 from wavelet.jobs.objectives import contrastive_job, masked_job, preference_job
-from wavelet.jobs.pretrained import FineTuning, PretrainedJob, adamw, classification_loss, load_model, text_job
+from wavelet.jobs.pretrained import PretrainedJob, adamw, classification_loss, load_model, text_job
+from wavelet.jobs.settings import FineTuning
 
 __all__ = ["BENCHMARK", "DEMO", "IN_MEAN", "JOBS", "LONG", "SUITES", "Entry", "data_file", "docstrings", "named_job"]
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
+from wavelet.jobs.data.examples import Examples
 from wavelet.jobs.data.names import as_written
 from wavelet.jobs.data.values import printable
-from wavelet.jobs.datafile import Examples
 
 _NUM_CLASSES_SHOWN = 10
 _NUM_FILES_SHOWN = 3

@@ -134,12 +134,28 @@ def _logits_for(model: nn.Module, batch: dict[str, Tensor]) -> Tensor:
     return logits
 
 
-def _output_layers(model: Any) -> list[nn.Linear]:
-    """Return the head's linear layer with one output. Under LoRA, PEFT has both the original and a trained copy."""
-    network = model.get_base_model() if hasattr(model, "peft_config") else model
+def has_head_beside_backbone(model: nn.Module) -> bool:
+    """Whether the output layer lies outside the backbone. Perceiver's does not."""
+    return set(_network(model).base_model.modules()).isdisjoint(_output_layers(model))
+
+
+def _output_layers(model: nn.Module) -> list[nn.Linear]:
+    """Return the head's linear layer with one output, and any copy or adapter that PEFT keeps beside it.
+
+    A backbone may have such layers too, as gates. So only its last one counts, and only if there is none outside it.
+    """
+    network = _network(model)
+    layers = {
+        name: module
+        for name, module in network.named_modules()
+        if isinstance(module, nn.Linear) and module.out_features == 1 and "lora_A" not in name  # which has rank 1
+    }
     in_backbone = set(network.base_model.modules())
-    return [
-        module
-        for module in network.modules()
-        if isinstance(module, nn.Linear) and module.out_features == 1 and module not in in_backbone
-    ]
+    if outside := [layer for layer in layers.values() if layer not in in_backbone]:
+        return outside
+    last = next(reversed(layers), "").partition(".lora_B")[0]
+    return [layer for name, layer in layers.items() if f"{name}.".startswith(f"{last}.")]
+
+
+def _network(model: Any) -> Any:
+    return model.get_base_model() if hasattr(model, "peft_config") else model

@@ -12,7 +12,7 @@ from torch.nn.utils.rnn import pad_sequence
 
 from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.data.chats import Chat
-from wavelet.jobs.datafile import Examples
+from wavelet.jobs.data.examples import Examples
 from wavelet.jobs.summary import ExamplePart
 
 IGNORED = -100

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from wavelet.devices import map_tensors
+from wavelet.devices.batches import leaves_seen_by
 
 SHAPES = "shapes in "
 """Begins the name of an output that describes the arguments of a postponed call."""
@@ -69,14 +70,7 @@ def _is_close_tensor(actual: Any, expected: Tensor, tolerance: float) -> bool:
 
 def leaves_of(output: Any, num_samples: int) -> list[Any]:
     """Flatten an output. A list with an entry for each sample is one leaf, since its length differs between parts."""
-    leaves: list[Any] = []
-
-    def collect(leaf: Any) -> Any:
-        leaves.append(leaf)
-        return leaf
-
-    map_tensors(output, collect, opens=lambda container: not _is_list_of_samples(container, num_samples))
-    return leaves
+    return leaves_seen_by(map_tensors, output, opens=lambda container: not _is_list_of_samples(container, num_samples))
 
 
 def with_leaves(template: Any, num_samples: int, leaves: Iterator[Any]) -> Any:

@@ -3,7 +3,6 @@
 Nothing here trains: it computes what a configuration would cost. Read `sharding.py` first.
 """
 
-from wavelet.planning.partial_sync import partial_sync
 from wavelet.planning.sharding import (
     COPIES,
     MOST_CHOICES,
@@ -24,7 +23,6 @@ __all__ = [
     "ShardingPlan",
     "SlicedLinear",
     "gathered_as_one",
-    "partial_sync",
     "plan_sharding",
     "shard",
 ]

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from wavelet._utils._torch.modules import has_forward_hooks
 from wavelet._utils.formats.versions import versioned
-from wavelet._utils.text.tables import Table, as_text, significant
+from wavelet._utils.text.tables import Table, as_text, in_mebibytes, significant
 from wavelet.exchange.transport.fsdp import send_both_ways
 from wavelet.planning.simulation.cluster import Link
 from wavelet.waves.memory.budget import Budget
@@ -102,7 +102,7 @@ class ShardingPlan:
         now, most = (f"{significant(1e3 * seconds, 3)} ms" for seconds in (self.seconds, self.most_seconds))
         return as_text(table) + (
             "Any other weights are gathered once for the whole step.\n"
-            f"A rank holds about {self.peak_bytes / 2**20:,.0f} MiB at most. The exchanges of a step take {now}, and "
+            f"A rank holds about {in_mebibytes(self.peak_bytes, 0)} at most. The exchanges of a step take {now}, and "
             f"{most} if all weights were gathered twice.\n"
         )
 

@@ -11,8 +11,6 @@ from wavelet.planning.simulation.layers import Layers, layers_of
 from wavelet.waves.memory.interlock import Interlock
 from wavelet.waves.memory.profile import NO_CONTENTION, Contention
 
-pytest.importorskip("tomllib", reason="TOML needs Python 3.11")
-
 CLUSTER = '[cluster]\nhosts = 4\nbandwidth = "100mbit"\nlatency = "1ms"\n'
 MODEL = "[model]\nforward = [1, 2]\nbackward = [2, 3.5]\nbytes = [4, 5]\n"
 
@@ -51,38 +49,38 @@ bucket_mb = 0.5
 @pytest.mark.parametrize(
     ("text", "sentence"),
     [
-        ("[cluster", "this is no TOML"),
-        ("", r"there is no \[cluster\]"),
-        ("cluster = 3", "cluster is no table"),
-        (CLUSTER + "[hosts]", r"\[hosts\] is not known: there are \[cluster\] and \[model\]"),
-        (CLUSTER + "rank = 3", r"\[cluster\] rank is not known: use hosts, ranks_per_host"),
-        ("[cluster]\nhosts = 4", r"\[cluster\] has no bandwidth: it needs hosts, bandwidth and latency"),
+        ("[cluster", "this is no cluster in TOML"),
+        ("", "missing required field `cluster`"),
+        ("cluster = 3", "Expected `object`, got `int` - at `..cluster`"),
+        (CLUSTER + "[hosts]", "unknown field `hosts`"),
+        (CLUSTER + "rank = 3", "unknown field `rank` - at `..cluster`"),
+        ("[cluster]\nhosts = 4", "missing required field `bandwidth`"),
         (CLUSTER.replace("4", "0"), r"\[cluster\] hosts is 0: it must be at least 1"),
         (CLUSTER.replace("4", "70000"), "hosts × ranks_per_host is 70000: it must be at most 65,536"),
-        (CLUSTER.replace("4", "4.5"), "hosts is 4.5: it must be a whole number"),
-        (CLUSTER.replace("4", "true"), "hosts is True: it must be a whole number"),
-        (CLUSTER.replace('"100mbit"', "100"), "bandwidth is 100: it must be text in quotes"),
+        (CLUSTER.replace("4", "4.5"), "Expected `int`, got `float` - at `..cluster.hosts`"),
+        (CLUSTER.replace("4", "true"), "Expected `int`, got `bool`"),
+        (CLUSTER.replace('"100mbit"', "100"), "Expected `str`, got `int` - at `..cluster.bandwidth`"),
         (CLUSTER.replace("100mbit", "100MB"), "the bandwidth '100MB' makes no sense: give a number with kbit"),
         (CLUSTER.replace("1ms", "1 m"), "the time '1 m' makes no sense: give a number with s, ms"),
         (CLUSTER + "ranks_per_host = 0", "ranks_per_host is 0: it must be at least 1"),
         (CLUSTER + 'allreduce = "star"', 'allreduce is \'star\': it must be "ring" or "tree"'),
         (CLUSTER + 'intra_latency = "1ms"', "one of intra_bandwidth and intra_latency: give both, or neither"),
-        (CLUSTER + "speeds = 2", "speeds is 2: it must be a list of numbers"),
-        (CLUSTER + "speeds = []", r"speeds is \[\]: it must be a list of numbers"),
+        (CLUSTER + "speeds = 2", "Expected `array`, got `int` - at `..cluster.speeds`"),
+        (CLUSTER + "speeds = []", "length >= 1 - at `..cluster.speeds`"),
         (CLUSTER + "speeds = [1, 2]", "speeds has 2 numbers for 4 hosts: give one for each host"),
         (CLUSTER + "speeds = [1, 1, 1, 0]", "a speed is 0: it must be above 0"),
-        (CLUSTER + 'speeds = [1, 1, 1, "1"]', "speeds, entry 4, is '1': it must be a number"),
+        (CLUSTER + 'speeds = [1, 1, 1, "1"]', r"got `str` - at `..cluster.speeds\[3\]`"),
         (CLUSTER + "straggler_probability = 0.1", "one of straggler_probability and straggler_slowdown"),
         (CLUSTER + "straggler_probability = 2\nstraggler_slowdown = 2", "straggler_probability is 2: .* from 0 to 1"),
         (CLUSTER + "straggler_probability = 1\nstraggler_slowdown = 0.5", "straggler_slowdown is 0.5: .* from 1 on"),
         (CLUSTER + "seed = -1", "seed is -1: it must be from 0 on"),
-        (CLUSTER + "cpu_seconds_per_byte = nan", "cpu_seconds_per_byte is nan: it must be a finite number"),
+        (CLUSTER + "cpu_seconds_per_byte = nan", "cpu_seconds_per_byte is nan: its numbers must be finite"),
         (CLUSTER + "cpu_seconds_per_byte = -1.0", "cpu_seconds_per_byte is -1: it must be from 0 on"),
-        (CLUSTER + "bucket_mb = 0", "bucket_mb is 0: it must be above 0"),
-        (CLUSTER + "[model]\nforward = [1]", r"\[model\] has no backward: it needs forward, backward and bytes"),
+        (CLUSTER + "bucket_mb = 0", "> 0.0 - at `..cluster.bucket_mb`"),
+        (CLUSTER + "[model]\nforward = [1]", "missing required field `backward` - at `..model`"),
         (CLUSTER + MODEL.replace("[4, 5]", "[4]"), "have 2, 2 and 1 numbers: give one of each for every layer"),
         (CLUSTER + MODEL.replace("3.5", "-3.5"), r"\[model\] seconds and bytes cannot be negative"),
-        (CLUSTER + MODEL.replace("3.5", "inf"), r"\[model\] backward, entry 2, is inf: it must be a finite number"),
+        (CLUSTER + MODEL.replace("3.5", "inf"), "backward is .2.0, inf.: its numbers must be finite"),
         (CLUSTER + MODEL + "samples = 0", r"\[model\] samples is 0: a batch has at least 1"),
         (CLUSTER + MODEL + "contention = 0", r"\[model\] contention is 0: it must be above 0, and 1 is none"),
         (CLUSTER + "[model]\nforward = [0]\nbackward = [0]\nbytes = [1]", "take no time at all"),
@@ -98,10 +96,10 @@ def test_files_that_cannot_be_read(tmp_path):
     with pytest.raises(ValueError, match=r"missing.toml cannot be read"):
         read_cluster(tmp_path / "missing.toml")
     (tmp_path / "bytes.toml").write_bytes(b"\xff\xfd")
-    with pytest.raises(ValueError, match=r"bytes.toml is no text in UTF-8"):
+    with pytest.raises(ValueError, match=r"bytes.toml: line 1 is not UTF-8"):
         read_cluster(tmp_path / "bytes.toml")
     (tmp_path / "empty.toml").write_text("")
-    with pytest.raises(ValueError, match=r"empty.toml: there is no \[cluster\]"):
+    with pytest.raises(ValueError, match=r"empty.toml: .* missing required field `cluster`"):
         read_cluster(tmp_path / "empty.toml")
 
 

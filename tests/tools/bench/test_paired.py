@@ -35,7 +35,7 @@ def test_ratios_are_paired():
     assert (row["ratio"], row["lowest"], row["highest"]) == (3, 1, 4)
     assert (row["memory_ratio"], row["of_limit"]) == (0.6, 60 / 12 / 20)
     gains = {name: gain["ratio"] for name, gain in found["gains"].items()}
-    assert gains == {"tuning": 2, "over_tuned": 1.5, "skipping": 1.5, "trimming": 1.5}
+    assert gains == {"tuning": 2, "over_tuned": 1.5}
 
 
 def test_means_cover_all_jobs_in_every_row():

@@ -162,7 +162,7 @@ def test_over_two_ranks(tiny, tmp_path, monkeypatch, capsys, forked_workers):
     assert (ddp["batches"], ddp["system"]["views"], ddp["system"]["static_graph"]) == (4, True, False)
     assert rows["ddp"]["seconds_per_batch"] == ddp["seconds_per_batch"] == ddp["seconds"] / 4
     assert (ddp["sent_bytes_per_batch"], ddp["busy_seconds_per_batch"]) == (4 * 49, ddp["busy_seconds"])
-    limit = max(rows[kind]["seconds_per_batch"] for kind in ("compute", "all-reduce"))
+    limit = max(rows[kind]["seconds_per_batch"] for kind in ("ceiling", "all-reduce"))
     assert document["verdicts"][0]["limit_seconds"] == limit
 
 

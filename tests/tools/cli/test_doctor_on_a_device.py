@@ -49,11 +49,11 @@ def test_on_a_gpu_it_compares_six_ways_in_two_precisions():
         assert "less work on tokens" in skipping["schedule"]
         assert 0 < skipping["gradient_error"] < (1e-5 if precision == "float32" else 3e-2)
         assert bounded["peak_bytes"] < 0.6 * plain["peak_bytes"], (bounded, plain)
-        exact = rows["tick-tock, exact", precision]
+        exact = rows["overlapped accumulation", precision]
         assert exact["reserved_bytes"] > 0
         assert "tick-tock over 4 batches" in exact["schedule"]
         assert exact["gradient_error"] < (1e-5 if precision == "float32" else 3e-2)
-        assert "asynchronous" in rows["tick-tock, the paper's rule", precision]["schedule"]
+        assert "asynchronous" in rows["the paper's rule", precision]["schedule"]
 
 
 @on_cuda

@@ -70,12 +70,3 @@ def test_every_exported_exchange_can_be_typed():
     kinds = {each for each in vars(exchange).values() if isinstance(each, type) and issubclass(each, exchange.Choice)}
     for kind in kinds - {exchange.Choice, exchange.Strategy}:
         assert exchange.choice_of(kind.__name__).func is kind
-
-
-def test_deprecated_flags_become_arguments(two_ranks):
-    with pytest.warns(UserWarning, match="deprecated: write --exchange"):
-        assert str(_exchange(None, compress="powersgd")) == "AllReduce(compress='powersgd')"
-        assert str(_exchange("celgc", period=2, max_norm=0.5)) == "CELGC(period=2, max_norm=0.5)"
-    for text in ("allreduce", "LocalSGD(4)", "LocalSGD(period=4)"):
-        with pytest.raises(CommandError, match=r"makes no sense: .*period"):
-            _exchange(text, period=2)

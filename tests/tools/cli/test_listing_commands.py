@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.compilers import hide_compilers, use_empty_cache
 from tests.support.processors import WITH_BF16_VECTORS, WITHOUT_BF16, imitate
+from wavelet._utils.native.compilers import find_compiler
 from wavelet.devices import allocator
 from wavelet.engine.optimizers import RULES
 from wavelet.tools.cli import diagnoses
@@ -116,4 +117,4 @@ def test_doctor_says_why_the_pool_cannot_be_built(monkeypatch, tmp_path):
     monkeypatch.setattr(diagnoses, "allocator_in_use", allocator.standard_allocator)
     check = diagnoses._allocator()
     assert check.status == "advice"
-    assert ("XDG_CACHE_HOME" if allocator.find_compiler() else "install g++") in check.sentence
+    assert ("XDG_CACHE_HOME" if find_compiler() else "install g++") in check.sentence

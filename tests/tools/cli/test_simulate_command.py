@@ -6,8 +6,6 @@ from pathlib import Path
 
 import pytest
 
-pytest.importorskip("tomllib", reason="TOML needs Python 3.11")
-
 CLUSTER = '[cluster]\nhosts = 4\nbandwidth = "100mbit"\nlatency = "1ms"\n'
 MODEL = '[model]\nname = "net"\nforward = [0.1, 0.2]\nbackward = [0.2, 0.4]\nbytes = [4e6, 8e6]\nsamples = 8\n'
 NAMES = ["naive", "DDP", "Wavelet (K=2)", "local SGD (H=2)", "DreamDDP (H=2)"]

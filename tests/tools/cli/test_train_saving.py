@@ -147,7 +147,12 @@ def test_the_number_of_waves_that_auto_chose_stays(here, tmp_path):
 def test_one_may_go_back(here, tmp_path):
     assert here("--steps", 12, "--save", "run", "--every", 4, "--keep", 3)[0] == 0
     assert here("--steps", 6, "--save", "run", "--resume", 4, "--keep", 3)[0] == 0
-    assert names(tmp_path / "run") == ["step-00000004", "step-00000006"]
+    assert names(tmp_path / "run") == [
+        "step-00000004",
+        "step-00000006",
+        "step-00000008.abandoned",
+        "step-00000012.abandoned",
+    ]
 
 
 def test_auto_begins_where_there_is_nothing(here, tmp_path):

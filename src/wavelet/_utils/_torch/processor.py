@@ -52,6 +52,7 @@ class Processor:
         vectors: Torch's name for the vector instructions that it uses, such as ``"AVX2"`` or ``"AVX512"``.
         mkl_vendor: The processor's vendor string if torch multiplies float32 with MKL, and otherwise empty.
         bf16_units: The units for bfloat16. They are `Bf16Units.AMX` only if the system lets this process use the tiles.
+        has_float16_units: Whether oneDNN takes products in float16.
         has_float16_tiles: Whether AMX also multiplies float16, and with it TensorFloat-32.
         has_apple_unit: Whether torch multiplies on the matrix unit of Apple Silicon, through Accelerate. Published
             figures for an M1 are 1,000 to 1,500 GFLOPS for that unit, and about 100 for the NEON loop of one core.
@@ -60,6 +61,7 @@ class Processor:
     vectors: str
     mkl_vendor: str
     bf16_units: Bf16Units
+    has_float16_units: bool = False
     has_float16_tiles: bool = False
     has_apple_unit: bool = False
 
@@ -78,10 +80,11 @@ class Processor:
         """Whether torch is known to multiply bfloat16 faster than float32."""
         return self.bf16_units not in (Bf16Units.NONE, Bf16Units.UNKNOWN)
 
-    @property
-    def lacks_bf16_units(self) -> bool:
-        """Whether torch is known to multiply bfloat16 and float16 more slowly than float32."""
-        return self.bf16_units is Bf16Units.NONE
+    def lacks_units_for(self, dtype: torch.dtype) -> bool:
+        """Whether torch is known to multiply in this 16-bit dtype more slowly than in float32."""
+        if not self.has_bf16_units:
+            return self.bf16_units is Bf16Units.NONE
+        return not _uses_onednn() or (dtype == torch.float16 and not self.has_float16_units)
 
     def rounding_of_float32(self, family: Family = "matmul") -> torch.dtype | None:
         """Return the 16-bit dtype to whose precision torch now rounds the float32 operands of these operators, if any.
@@ -119,24 +122,25 @@ class Processor:
         if not self.has_bf16_units:
             return False
         if dtype != torch.float32:
-            return dtype in HALVES and _uses_onednn()
+            return dtype in HALVES and not self.lacks_units_for(dtype)
         return _float32_setting("matmul") == "bf16" or self.rounding_of_float32() is not None
 
     def signature(self) -> str:
         """Return a text that differs between processors for which Wavelet may decide differently."""
-        units = self.bf16_units.value, self.has_float16_tiles, self.has_apple_unit
+        units = self.bf16_units.value, self.has_float16_units, self.has_float16_tiles, self.has_apple_unit
         return repr((self.vectors, self.mkl_vendor, *units))
 
 
 @functools.cache
 def current() -> Processor:
     """Return the record of this machine's processor."""
-    units = _bf16_units()
+    units, has_float16_units = _bf16_units(), _onednn_multiplies("fp16")
     return Processor(
         vectors=torch.backends.cpu.get_cpu_capability(),
         mkl_vendor=_vendor() if torch.backends.mkl.is_available() else "",
         bf16_units=units,
-        has_float16_tiles=units is Bf16Units.AMX and torch.cpu._is_amx_fp16_supported(),
+        has_float16_units=has_float16_units,
+        has_float16_tiles=has_float16_units and units is Bf16Units.AMX and torch.cpu._is_amx_fp16_supported(),
         has_apple_unit=sys.platform == "darwin" and platform.machine() == "arm64",
     )
 
@@ -144,6 +148,9 @@ def current() -> Processor:
 def _bf16_units() -> Bf16Units:
     machine = platform.machine().lower()
     if machine in ("x86_64", "amd64"):
+        if not _onednn_multiplies("bf16"):
+            return Bf16Units.NONE
+        # oneDNN also says so if it only emulates bfloat16, so the processor must have the units too.
         # Linux ends a process that uses the tiles without having asked for them, and it may refuse them.
         if torch.cpu._is_amx_tile_supported() and torch.cpu._init_amx():
             return Bf16Units.AMX
@@ -154,6 +161,11 @@ def _bf16_units() -> Bf16Units:
     if has_extension is None or (has_extension and not torch.backends.mkldnn.is_available()):  # as on a Mac
         return Bf16Units.UNKNOWN
     return Bf16Units.ARM if has_extension else Bf16Units.NONE
+
+
+def _onednn_multiplies(dtype: Literal["bf16", "fp16"]) -> bool:
+    """Ask oneDNN as torch's products do. Its answer heeds the limit in ``ONEDNN_MAX_CPU_ISA``."""
+    return bool(torch.backends.mkldnn.is_available() and getattr(torch.ops.mkldnn, f"_is_mkldnn_{dtype}_supported")())
 
 
 def _vendor() -> str:

@@ -112,6 +112,11 @@ def wrapper_of(
     return wrapper
 
 
+def relative_error(found: Tensor, wanted: Tensor) -> float:
+    """Return the norm of the difference, as a share of the norm of ``wanted``."""
+    return float((found - wanted).detach().norm() / wanted.detach().norm())
+
+
 def safe_softmax(scores: Tensor) -> Tensor:
     """Return the softmax over the last dimension, with zeros for a row that is masked entirely, as attention has."""
     return torch._safe_softmax(scores, -1)

@@ -1,27 +1,76 @@
-"""Reads small text files in UTF-8 or UTF-16, with clear errors for files that are not text."""
+"""Turns the bytes of users' files into text."""
 
 from __future__ import annotations
 
 import codecs
 from pathlib import Path
 
+import webencodings
+
 MAX_BYTES = 64 * 2**20
+_NUL = "\0"
+_SEVEN_BIT_ENCODINGS = ("iso2022", "utf-7", "hz")
+"""These spell every text in ASCII, so their files cannot be told from UTF-8."""
+
+
+def encoding_named(name: str) -> webencodings.Encoding:
+    """Return an encoding by its name on the web, such as ``windows-1251``, or in Python, such as ``cp949``.
+
+    Raises:
+        LookupError: No such encoding can be read.
+    """
+    encoding = webencodings.lookup(name) or webencodings.Encoding(name, codecs.lookup(name))
+    "".encode(encoding.codec_info.name)  # Python refuses a codec that is not for text, such as hex
+    if encoding.codec_info.name.startswith(_SEVEN_BIT_ENCODINGS):
+        raise LookupError(name)
+    return encoding
+
+
+def decode(contents: bytes, encoding: str | None = None) -> str:
+    """Return the text of a file in UTF-8, in what its byte order mark says, or else in ``encoding``.
+
+    UTF-8 comes first, since one ``encoding`` is given for all files of a run, and for the later ones of its model.
+
+    Raises:
+        UnicodeError: The file is in none of those. The message names the line.
+    """
+    try:
+        return _decode(contents, webencodings.UTF8)
+    except UnicodeError:
+        if encoding is None:
+            raise
+    return _decode(contents, encoding_named(encoding))
+
+
+def _decode(contents: bytes, encoding: webencodings.Encoding) -> str:
+    try:
+        text: str = webencodings.decode(contents, encoding, errors="strict")[0]
+    except UnicodeDecodeError as error:
+        before, used = webencodings.decode(contents[: len(contents) - len(error.object) + error.start], encoding)
+        raise UnicodeError(f"line {_line_after(before)} is not {used.name.upper()}") from error
+    if _NUL in text:  # as in a binary file, or in UTF-16 without its mark
+        raise UnicodeError(f"line {_line_after(text.partition(_NUL)[0])} has a NUL character")
+    return text
+
+
+def _line_after(text: str) -> int:
+    return (text.count("\n") or text.count("\r")) + 1
 
 
 def read_text(path: Path) -> str:
-    """Read UTF-8 with or without a byte order mark, or UTF-16 with one, which Windows PowerShell writes.
+    """Read a small file of settings or results.
 
     Raises:
         ValueError: The file is unreadable, too large or not text. The message starts with its name.
     """
     try:
         with path.open("rb") as file:
-            data = file.read(MAX_BYTES + 1)
+            contents = file.read(MAX_BYTES + 1)
     except OSError as error:
         raise ValueError(f"{path} cannot be read: {error.strerror}") from error
-    if len(data) > MAX_BYTES:
+    if len(contents) > MAX_BYTES:
         raise ValueError(f"{path} is too large: the limit is {MAX_BYTES // 2**20} MiB")
     try:
-        return data.decode("utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig")
-    except UnicodeDecodeError as error:
-        raise ValueError(f"{path} is no text in UTF-8") from error
+        return decode(contents)
+    except UnicodeError as error:
+        raise ValueError(f"{path}: {error}: save the file as UTF-8") from error

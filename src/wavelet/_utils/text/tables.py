@@ -39,6 +39,11 @@ def mebibytes(value: int | None) -> str:
     return "–" if value is None else f"{value / 2**20:.0f}"
 
 
+def in_mebibytes(value: float, decimals: int = 1) -> str:
+    """Bytes with the unit, as in ``1,024.0 MiB``."""
+    return f"{value / 2**20:,.{decimals}f} MiB"
+
+
 def ratio(value: float | None) -> str:
     """A ratio with two decimals."""
     return "–" if value is None else f"{value:.2f}"

@@ -11,7 +11,7 @@ _PASSED_OVER = frozenset({"torch", "wavelet", "contextlib", "functools"})
 
 
 class WaveletWarning(UserWarning):
-    """The base class of Wavelet's warnings. Deprecated Python names use Python's own categories."""
+    """The base class of Wavelet's warnings."""
 
 
 class ScheduleWarning(WaveletWarning):

@@ -12,7 +12,8 @@ from torch.autograd.graph import increment_version
 
 from wavelet._utils._torch import processor
 from wavelet._utils.native import recipe
-from wavelet.devices.building import BuildFailed, LoadedKernel, load_kernel, load_or_warn
+from wavelet._utils.native.compilers import BuildFailed
+from wavelet.devices.building import LoadedKernel, load_kernel, load_or_warn
 from wavelet.devices.products.native import CALL_FIELDS, run_product, trial_factors
 
 _ARCH_PRCTL, _GET_PERMITTED_STATES, _TILE_DATA = 158, 0x1022, 1 << 18

@@ -37,7 +37,7 @@ class PrecisionAdvice:
         if self._is_given or not is_16_bits:
             return
         cpu = processor.current()
-        if cpu.lacks_bf16_units:
+        if cpu.lacks_units_for(torch.bfloat16):
             self._is_given = True
             warn(_USE_FLOAT32, WaveletWarning)
         elif cpu.has_bf16_units:

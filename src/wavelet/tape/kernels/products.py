@@ -77,8 +77,8 @@ def by_kernel(forward: ForwardPass, call: LinearCall) -> Tensor | None:
     if _suits_float32_kernel(call) and (kernel := selection.faster_kernel()) is not None:
         forward.savings.kernels["fast products"] += 1
         return call.computed_by(FastProduct, torch.float32, kernel)
-    may_widen = processor.current().lacks_bf16_units and call.weight.numel() >= calls.MIN_WEIGHTS
-    if may_widen and (dtype := calls.dtype_in_16_bits(call)) is not None:
+    dtype = calls.dtype_in_16_bits(call) if call.weight.numel() >= calls.MIN_WEIGHTS else None
+    if dtype is not None and processor.current().lacks_units_for(dtype):
         forward.savings.kernels["widened products"] += 1
         return call._replace(weight=calls.as_torch_saves_it(call, dtype)).computed_by(WidenedProduct, dtype)
     return None

@@ -17,6 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from wavelet._utils._torch.tensors import relative_error
 from wavelet.devices import move
 from wavelet.devices.allocator import MemoryReuse
 from wavelet.devices.device import autocasting
@@ -32,9 +33,7 @@ from wavelet.tools.report.meters import added_bytes, most_reserved, seconds_of
 from wavelet.waves.memory.plan import BudgetError
 
 PLAIN, DEFAULT, ALWAYS, BUDGET = "plain loop", "default", "always skipping", "half the memory"
-EXACT, PAPERS_RULE = "tick-tock, exact", "tick-tock, the paper's rule"
-TITLES = {EXACT: "overlapped accumulation", PAPERS_RULE: "the paper's rule"}
-"""The manual's names for those two ways. The JSON results keep the keys."""
+OVERLAPPED, PAPERS_RULE = "overlapped accumulation", "the paper's rule"
 _NUM_OVERLAPPED = 4
 """The batches whose mean gradient is compared under tick-tock. An engine's first two batches do not overlap."""
 _PRECISIONS = {None: "float32", torch.bfloat16: "bf16", torch.float16: "fp16"}
@@ -91,7 +90,7 @@ class _Way:
 
     def gradient_error(self, batches: Sequence[Any], plain: _Way) -> float | None:
         """Return the distance from the plain loop's gradient of the first batch."""
-        return _relative_error(self.gradient(batches[:1]), plain.gradient(batches[:1]))
+        return relative_error(self.gradient(batches[:1]), plain.gradient(batches[:1]))
 
     def gradient(self, batches: Sequence[Any]) -> Tensor:
         """Run these batches with dropout off, and return what they leave in ``.grad`` as one flat tensor."""
@@ -129,7 +128,7 @@ class _Overlapping(_Way):
         """Compare on distinct batches. Copies of one batch would hide memory that the next forward has overwritten."""
         overlapped = list(islice(cycle(batches), _NUM_OVERLAPPED))
         wanted = sum(plain.gradient([batch]) for batch in overlapped) / len(overlapped)
-        return _relative_error(self.gradient(overlapped), torch.as_tensor(wanted))
+        return relative_error(self.gradient(overlapped), torch.as_tensor(wanted))
 
     def _run(self, batches: Sequence[Any]) -> None:
         assert self.engine is not None
@@ -186,10 +185,6 @@ def _fast_half() -> torch.dtype:
     return torch.bfloat16 if torch.cuda.is_bf16_supported(including_emulation=False) else torch.float16
 
 
-def _relative_error(found: Tensor, wanted: Tensor) -> float:
-    return float((found - wanted).norm() / wanted.norm())
-
-
 def _with_papers_rule(job: Job, dtype: torch.dtype | None) -> Wavelet:
     model, _ = copies(job.model, job.optimizer, None)
     optimizer = torch.optim.SGD([parameter for parameter in model.parameters() if parameter.requires_grad], lr=0.0)
@@ -216,7 +211,7 @@ def _ways(
             assert automatic.engine.plan is not None
             plan, half = automatic.engine.plan, (ways[PLAIN].peak_bytes(batches) or 0) // 2
             ways[BUDGET] = _Way(job, dtype, engine(budget=plan.resting_bytes + max(half, 2**20)))
-            ways[EXACT] = _Overlapping(job, dtype, engine(streams="separate"))
+            ways[OVERLAPPED] = _Overlapping(job, dtype, engine(streams="separate"))
             try:
                 ways[PAPERS_RULE] = _Asynchronous(job, dtype, stack.enter_context(_with_papers_rule(job, dtype)))
             except ValueError as error:

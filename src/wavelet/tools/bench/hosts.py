@@ -21,6 +21,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+import psutil
+
 from wavelet._utils.interrupts import interrupts_later
 from wavelet._utils.termination import exiting_on_termination
 from wavelet._utils.text.quantities import bits_per_second
@@ -150,11 +152,7 @@ class Hosts(Sequence[Host]):
 
 def link_sent_bytes(interface: str) -> int:
     """Return the bytes that this process's host has sent through `interface` so far, headers included."""
-    for line in Path("/proc/self/net/dev").read_text(encoding="utf-8").splitlines():
-        name, _, counters = line.partition(":")
-        if name.strip() == interface:
-            return int(counters.split()[8])
-    raise ValueError(f"there is no link {interface} here")
+    return int(psutil.net_io_counters(pernic=True)[interface].bytes_sent)
 
 
 @functools.cache

@@ -94,7 +94,6 @@ def document(results: Sequence[Results]) -> dict[str, Any]:
         "rows": [_entry(table, row) for table in results for row in make_rows(table)],
     }
     if results[0].plan.ranks > 1:
-        fields["rows"] += _compute_aliases(fields["rows"])
         verdicts = [
             {**asdict(verdict), "limit_seconds": _limit_seconds(table, verdict.precision)}
             for table in results
@@ -127,12 +126,6 @@ def _limit_seconds(table: Results, precision: Precision) -> float | None:
     """The least time that a batch can take: the longer of computing alone and the all-reduce alone."""
     compute, exchange = (_batch_seconds(table, system) for system in limits(table, precision))
     return None if compute is None or exchange is None else max(compute, exchange)
-
-
-def _compute_aliases(entries: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
-    """The ceiling's rows again under the kind ``compute``: programs look for them by either name."""
-    ceilings = (entry for entry in entries if entry["system"]["kind"] == "ceiling")
-    return [{**entry, "system": {**entry["system"], "kind": "compute", "name": "compute alone"}} for entry in ceilings]
 
 
 class BenchProgress:

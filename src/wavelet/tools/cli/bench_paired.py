@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from wavelet._utils.text.tables import Table, mebibytes, ratio, show, significant
 from wavelet.jobs import load, names, suite
-from wavelet.jobs.pretrained import ModelUnavailable
+from wavelet.jobs.hub import ModelUnavailable
 from wavelet.tools.bench.bf16 import BF16_CAVEAT
 from wavelet.tools.bench.launch import Event, RunFailed
 from wavelet.tools.bench.paired.named_loops import BF16_LOOPS, LOOPS
@@ -116,8 +116,7 @@ def show_job(job: JobSummary) -> None:
     for name, failure in job["failures"].items():
         print(f"{LOOPS[name].title} fails: {failure['reason']}")
     for name, gain in job["gains"].items():
-        if title := GAINS[name].title:
-            print(f"{title}: {gain['ratio']:.2f} × ({_range(gain)})")
+        print(f"{GAINS[name].title}: {gain['ratio']:.2f} × ({_range(gain)})")
     if default := rows.get("default"):
         print(f"Schedule: {default['schedule']}")
     if "default-bf16" in rows:
@@ -172,8 +171,7 @@ def show_means(means: JobMeans) -> None:
         table.row(LOOPS[name].title, ratio(row["ratio"]), ratio(row["memory_ratio"]), _percent(row["of_limit"]))
     show(table)
     for name, gain in means["gains"].items():
-        if title := GAINS[name].title:
-            print(f"{title}: {gain['ratio']:.2f} ×")
+        print(f"{GAINS[name].title}: {gain['ratio']:.2f} ×")
 
 
 def _range(spread: SpeedRatio) -> str:

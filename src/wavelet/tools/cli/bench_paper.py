@@ -157,11 +157,7 @@ def _show_means(results: Sequence[Mapping[str, Any]], cpu: str) -> None:
     print(f"\nMeasured on {gpu or cpu}.")
     for system, mean in means_of(results).items():
         if not (gpu and system in data_parallel.SAME_ON_GPU):
-            print(f"Geometric mean of {_name_of(system)}: {mean:.2f} × {data_parallel.BASELINES[system]}")
-
-
-def _name_of(system: str) -> str:
-    return data_parallel.TITLES.get(system, system)
+            print(f"Geometric mean of {system}: {mean:.2f} × {data_parallel.BASELINES[system]}")
 
 
 def _speeds(rows: Mapping[str, Any], system: str, baseline: str) -> list[float]:
@@ -174,7 +170,7 @@ def _show(title: str, result: Mapping[str, Any]) -> None:
     baselines = data_parallel.BASELINES if is_data_parallel else dict.fromkeys(rows, next(iter(rows)))
     table = [
         [
-            _name_of(system),
+            system,
             significant(1 / median(row["seconds_per_sample"])),
             spread(_speeds(rows, system, baselines[system])) if system != baselines[system] else "1",
             mebibytes(row["step_bytes"]),
@@ -187,6 +183,6 @@ def _show(title: str, result: Mapping[str, Any]) -> None:
     print_markdown(heading, ("System", "Samples/s", "Speed (range)", "Step MiB"), table)
     for system, row in rows.items():
         if row["schedule"]:
-            print(f"{_name_of(system)}: {row['schedule']}", flush=True)
+            print(f"{system}: {row['schedule']}", flush=True)
         if retries := row["num_alloc_retries"]:
-            tell(f"{_name_of(system)} was slowed by a full GPU (num_alloc_retries: {retries}): lower --batch-size.")
+            tell(f"{system} was slowed by a full GPU (num_alloc_retries: {retries}): lower --batch-size.")

@@ -215,7 +215,7 @@ def _bf16() -> Diagnosis:
     if cpu.has_bf16_units:
         sentence = f"This processor has {cpu.bf16_units.value}. wavelet advise measures what a job gains from bfloat16."
         return Diagnosis("bf16", "good", sentence)
-    if not cpu.lacks_bf16_units:
+    if cpu.bf16_units is processor.Bf16Units.UNKNOWN:
         return Diagnosis("bf16", "good", "Nothing shows that this processor lacks units for bfloat16.")
     sentence = "This processor has no units for bfloat16, so that is slower than float32."
     remedy = "On this CPU, train in float32: leave out --bf16, and give a trainer bf16=False."

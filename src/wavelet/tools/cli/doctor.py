@@ -100,7 +100,7 @@ def _compare(device: str, name: str | None, batch_size: int | None) -> list[WayR
     """Compare the engine with the plain loop, and print Markdown to paste into a report. Progress goes to stderr."""
     import torch
 
-    from wavelet.tools.bench.device_check import TITLES, check_device
+    from wavelet.tools.bench.device_check import check_device
 
     set_threads(None)
     batch_size = batch_size or (_SAMPLES_ON_GPU if name is None and device != "cpu" else None)
@@ -113,9 +113,8 @@ def _compare(device: str, name: str | None, batch_size: int | None) -> list[WayR
     print("\n| Way | Precision | Gradient error | ms | Speed | MiB | Schedule |\n|---|---|--:|--:|--:|--:|---|")
     for outcome in outcomes:
         error = "–" if outcome.gradient_error is None else f"{outcome.gradient_error:.0e}"
-        title = TITLES.get(outcome.way, outcome.way)
         cells = (
-            *(title, outcome.precision, error if outcome.is_right else f"{error} (wrong)"),
+            *(outcome.way, outcome.precision, error if outcome.is_right else f"{error} (wrong)"),
             *(f"{outcome.milliseconds.median:.1f}", "{:.2f} ({:.2f}–{:.2f})".format(*outcome.speed)),
             *(mebibytes(outcome.reserved_bytes or outcome.peak_bytes), outcome.schedule),
         )

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from wavelet._utils.phases import Phase, in_phase, listening
-from wavelet._utils.text.warnings import DataWarning, WaveletWarning, warn
+from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.tools.cli.fine_tuning import check_model, read_and_show_data
 from wavelet.tools.cli.model_output import ModelOutput, check_adapter_suffices
 from wavelet.tools.cli.options import (
@@ -137,13 +137,6 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
     exchange: Annotated[
         str | None, typer.Option(help='How ranks synchronize, such as "LocalSGD(period=8)".', rich_help_panel=_ENGINE)
     ] = None,
-    # Deprecated: these are arguments of --exchange now.
-    period: Annotated[int | None, typer.Option(hidden=True)] = None,
-    warmup: Annotated[int | None, typer.Option(hidden=True)] = None,
-    compress: Annotated[str | None, typer.Option(hidden=True)] = None,
-    max_norm: Annotated[float | None, typer.Option(hidden=True)] = None,
-    block_momentum: Annotated[float | None, typer.Option(hidden=True)] = None,
-    nesterov: Annotated[bool, typer.Option("--nesterov", hidden=True)] = False,
     plain: Annotated[
         bool, typer.Option("--plain", help="Use the plain PyTorch loop, for comparison.", rich_help_panel=_ENGINE)
     ] = False,
@@ -222,15 +215,7 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
 
     options["waves"] = _count("--waves", waves, MAX_WAVES)
     options["budget"] = _budget(budget)
-    choice = _exchange(
-        exchange,
-        period=period,
-        warmup=warmup,
-        compress=compress,
-        max_norm=max_norm,
-        block_momentum=block_momentum,
-        nesterov=nesterov or None,
-    )
+    choice = _exchange(exchange)
     if dry_run and data:
         choose_device(device)
         check_model(job, data)
@@ -422,30 +407,21 @@ def _resync(text: str) -> int | str | None:
     raise CommandError(f"--resync {text} makes no sense: give auto, none or a whole number from 1")
 
 
-def _exchange(text: str | None, **flags: Any) -> Choice | None:
-    """Parse ``--exchange``. ``flags`` are the deprecated options for its arguments, each None unless it was given."""
+def _exchange(text: str | None) -> Choice | None:
     from wavelet.exchange.parsing import complete_choice_of
 
-    flags = {name: value for name, value in flags.items() if value is not None}
-    typed = [f"--{name.replace('_', '-')}" for name in flags]
-    if text is None and not flags:
+    if text is None:
         return None
     if num_ranks() == 1:
-        option = typed[0] if text is None else "--exchange"
-        raise CommandError(f"{option} is for several ranks: begin with torchrun --nproc-per-node 2 -m wavelet")
-    text = "AllReduce" if text is None else text
+        raise CommandError("--exchange is for several ranks: begin with torchrun --nproc-per-node 2 -m wavelet")
     try:
-        make = complete_choice_of(text, **flags)
+        make = complete_choice_of(text)
     except ValueError as error:
         raise CommandError(f"--exchange {error}") from error
     try:
-        choice = make()
+        return make()
     except (TypeError, ValueError) as error:
         raise CommandError(f"--exchange {text} makes no sense: {error}") from error
-    if flags and is_first():
-        verb = "is" if len(typed) == 1 else "are"
-        warn(f'{" and ".join(typed)} {verb} deprecated: write --exchange "{choice}"', WaveletWarning)
-    return choice
 
 
 def _check(typed: list[str], options: dict[str, Any], plain: bool, steps: int | None, epochs: int | None) -> None:

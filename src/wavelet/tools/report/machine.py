@@ -4,12 +4,14 @@ import os
 import platform
 import subprocess
 import sys
-import time
 from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
 import psutil
+
+_BUSY_TIMES = ("user", "nice", "system", "irq", "softirq")
+"""The kinds of time in which a core works for this machine. Not every system tells them all apart."""
 
 
 def available_cores() -> int:
@@ -27,16 +29,10 @@ def threads_of_rank(num_ranks: int) -> int:
 def busy_seconds(cores: Collection[int]) -> float:
     """Return the total busy time of these cores, for all processes and the kernel, including its network work.
 
-    The resolution is a hundredth of a second. Without ``/proc/stat``, the result is this process's CPU time.
+    The resolution is a hundredth of a second.
     """
-    try:
-        lines = Path("/proc/stat").read_text(encoding="utf-8").splitlines()
-    except OSError:
-        return time.process_time()
-    names = {f"cpu{core}" for core in cores}
-    counts = [[int(number) for number in line.split()[1:]] for line in lines if line.partition(" ")[0] in names]
-    worked = sum(user + nice + system + irq + soft for user, nice, system, _, _, irq, soft, *_ in counts)
-    return worked / os.sysconf("SC_CLK_TCK")
+    times = [spent._asdict() for core, spent in enumerate(psutil.cpu_times(percpu=True)) if core in cores]
+    return float(sum(spent.get(kind, 0) for spent in times for kind in _BUSY_TIMES))
 
 
 def machine() -> dict[str, Any]:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from wavelet._utils.text.tables import significant
+from wavelet._utils.text.tables import in_mebibytes, significant
 from wavelet.engine.asynchronous.wave import wave_name
 from wavelet.tools.report.frontier import Point, frontier_figure, gain_in_words
 from wavelet.tools.report.losses import Losses, loss_figure
@@ -95,7 +95,7 @@ def render_page(page: Page) -> str:
         has_waits=any(map(any, page.plan.interlock.entries)),
         schedule=schedule_table(page.plan),
         units=UNITS,
-        mebibytes=lambda count: f"{count / 2**20:,.1f} MiB",
+        mebibytes=in_mebibytes,
     )
 
 
@@ -162,7 +162,7 @@ def _numbers_of_plan(page: Page) -> list[Number]:
         Number(
             f"{plan.peak_step_bytes / plan.one_wave_step_bytes:.2f}",
             "×",
-            f"the step memory of one wave, {plan.one_wave_step_bytes / 2**20:,.1f} MiB",
+            f"the step memory of one wave, {in_mebibytes(plan.one_wave_step_bytes)}",
         ),
     ]
     gain = _gain(page, rate)

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from wavelet._utils.formats.versions import versioned
-from wavelet._utils.text.tables import Table, as_text, significant
+from wavelet._utils.text.tables import Table, as_text, in_mebibytes, significant
 from wavelet.waves.memory.budget import Budget
 from wavelet.waves.memory.costs import SMALL_BYTES, chain_of, one_wave_bytes, overhead_bytes, predict, resting_bytes
 from wavelet.waves.memory.interlock import Interlock, least_budget
@@ -238,14 +238,14 @@ def plan_table(plan: Plan) -> Table:
     table = Table(f"Plan: {plan.waves} wave{'s' * (plan.waves > 1)}, {plan.update}", ("", "value"), numbers=("value",))
     if plan.samples_per_second and plan.waves > 1 and min(plan.interlock.entries[0]) > plan.interlock.num_blocks:
         table.row("waves that run at a time", "1")
-    table.row("budget, resting and step", _mib(plan.budget_bytes))
+    table.row("budget, resting and step", in_mebibytes(plan.budget_bytes))
     if plan.baseline_bytes:
-        table.row("resident baseline, on top of the budget", _mib(plan.baseline_bytes))
-        table.row("resident memory of the process, at most", _mib(plan.budget_bytes + plan.baseline_bytes))
-    table.row("resting memory", _mib(plan.resting_bytes))
-    table.row("step memory of one wave alone", _mib(plan.one_wave_step_bytes))
+        table.row("resident baseline, on top of the budget", in_mebibytes(plan.baseline_bytes))
+        table.row("resident memory of the process, at most", in_mebibytes(plan.budget_bytes + plan.baseline_bytes))
+    table.row("resting memory", in_mebibytes(plan.resting_bytes))
+    table.row("step memory of one wave alone", in_mebibytes(plan.one_wave_step_bytes))
     ratio = plan.peak_step_bytes / plan.one_wave_step_bytes
-    table.row("step memory, never more than", f"{_mib(plan.peak_step_bytes)} ({ratio:.2f}×)")
+    table.row("step memory, never more than", f"{in_mebibytes(plan.peak_step_bytes)} ({ratio:.2f}×)")
     if plan.samples_per_second:
         table.row("samples/s, predicted", significant(plan.samples_per_second))
     if plan.one_wave_samples_per_second is not None:
@@ -296,7 +296,3 @@ def _position(plan: Plan, position: int) -> str:
     if position == 0:
         return "finished its forward"
     return f"left block {num_blocks - position + 1}"
-
-
-def _mib(count: int) -> str:
-    return f"{count / 2**20:,.1f} MiB"

@@ -135,11 +135,6 @@ class Profile:
         return len(self.blocks)
 
     @property
-    def calls(self) -> dict[str, int]:
-        """The most calls of each module on any measured path. Deprecated: use `paths`."""
-        return {name: max(counts.get(name, 0) for counts in self.paths) for path in self.paths for name in path}
-
-    @property
     def peak(self) -> int:
         """The peak memory, in bytes, of the profiled batch running alone."""
         return max(*self.bytes.rising, *self.bytes.falling, self.bytes.turn)
@@ -151,7 +146,6 @@ class Profile:
     def to_json(self) -> dict[str, Any]:
         """Return JSON-serializable values for `from_json`."""
         return versioned(dataclasses.asdict(self)) | {
-            "calls": self.calls,
             "timings": [{"waves": waves, **dataclasses.asdict(timing)} for waves, timing in self.timings.items()],
         }
 

@@ -11,6 +11,7 @@ from torch.distributed.fsdp import fully_shard
 import wavelet
 from tests.exchange.ranks import run, run_all
 from tests.support.texts import Text, assert_close, next_token, pooled, schedule_as_large, texts
+from wavelet._utils.native.compilers import find_compiler
 from wavelet.devices import allocator
 from wavelet.exchange.transport.fsdp import send_both_ways
 
@@ -79,7 +80,7 @@ def over_fsdp(rank, size, how):
 @pytest.mark.ci_cases("GPT-2", "one rank fits")
 @pytest.mark.parametrize("how", ["GPT-2", "negatives", "our collectives", "one rank fits"])
 def test_sharded_models_fit_half_the_memory_and_gather_no_more_often(how):
-    if allocator.find_compiler() is None:
+    if find_compiler() is None:
         pytest.skip("the pool, which counts the bytes, cannot be built here")
     for rank, (alone, (found, peak, own_traffic), budget, schedule) in enumerate(run(over_fsdp, 2, how)):
         wanted, _, traffic = alone

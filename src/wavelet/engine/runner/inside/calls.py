@@ -29,6 +29,7 @@ from wavelet.batch.padding import Side
 from wavelet.batch.rows import CannotSplit, fields_of
 from wavelet.batch.shapes import Shapes
 from wavelet.devices import map_tensors
+from wavelet.devices.batches import leaves_seen_by
 from wavelet.engine.runner.caches import entries_of, with_copies
 from wavelet.model.outputs import is_cache
 
@@ -55,14 +56,7 @@ def rebuilt(value: Any, change: Callable[[Any], Any]) -> Any:
 
 def leaves_of(value: Any) -> list[Any]:
     """Return the leaves of nested containers, in the order in which `rebuilt` visits them."""
-    leaves: list[Any] = []
-
-    def keep(leaf: Any) -> Any:
-        leaves.append(leaf)
-        return leaf
-
-    rebuilt(value, keep)
-    return leaves
+    return leaves_seen_by(rebuilt, value)
 
 
 class ModuleMicrobatch(NamedTuple):

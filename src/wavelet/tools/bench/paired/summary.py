@@ -20,14 +20,12 @@ class Gain(NamedTuple):
 
     row: str
     baseline: str
-    title: str | None
+    title: str
 
 
 GAINS = {
     "tuning": Gain("tuned", "written", "Gain from tuning"),
     "over_tuned": Gain("default", "tuned", "Wavelet over the tuned loop"),
-    "skipping": Gain("default", "tuned", None),  # this and the next are earlier keys of the same figure
-    "trimming": Gain("default", "tuned", None),
     "second_wave": Gain("two-waves", "default", "Gain from microbatches in two waves"),
     "over_compiled": Gain("default", "compiled", "Wavelet over the compiled loop"),
     "over_sorted": Gain("default", "sorted", "Wavelet over the sorted loop"),

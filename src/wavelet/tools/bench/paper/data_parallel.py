@@ -20,16 +20,11 @@ from wavelet.tools.bench.paper.models import Batch, PaperModel, Size, loss_of, s
 BATCHES_PER_UPDATE = 4
 ACCUMULATED = "plain, 4 batches per update"
 CHOSEN = "Wavelet's choice, 4 batches per update"
-EXACT = "exact tick-tock, 4 batches per update"
+EXACT = "overlapped accumulation, 4 batches per update"
 DEFAULT = "the default with its kernels, 4 batches per update"
-EXACT_WITH_KERNELS = "exact tick-tock with those kernels"
+EXACT_WITH_KERNELS = "overlapped accumulation with those kernels"
 PLAIN = "plain, an update per batch"
 PAPERS_RULE = "the paper's rule, an update per batch"
-TITLES = {
-    EXACT: "overlapped accumulation, 4 batches per update",
-    EXACT_WITH_KERNELS: "overlapped accumulation with those kernels",
-}
-"""The printed names of the systems whose keys in the JSON results are not the manual's names."""
 _KERNELS = dict.fromkeys(("fast_dropout", "fast_attention", "fast_products", "fast_convolutions"), True)
 _OPTIONS: dict[str, dict[str, Any]] = {
     EXACT: {**WITHOUT_SKIPPING_OR_KERNELS, "microbatches": 1},
