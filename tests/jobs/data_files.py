@@ -13,6 +13,10 @@ def lines(*rows):
     return "\n".join(map(json.dumps, rows))
 
 
+def texts_and_labels(examples):
+    return examples.texts, examples.labels
+
+
 def as_table(rows, **class_names):
     """With the metadata in which the library datasets stores the `class_names` of columns."""
     features = {column: {"names": names, "_type": "ClassLabel"} for column, names in class_names.items()}

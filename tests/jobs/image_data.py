@@ -44,7 +44,7 @@ def read_for_images(flags):
 
 
 def labels_by_path(examples):
-    return {Path(path).as_posix(): label for path, label in zip(*examples, strict=True)}
+    return {Path(path).as_posix(): label for path, label in zip(examples.texts, examples.labels, strict=True)}
 
 
 def expected(*patterns):

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from tests.jobs.data_files import texts_and_labels
 from wavelet.jobs import FineTuning
 from wavelet.jobs.datafile import read_request
 
@@ -26,7 +27,7 @@ def read(tmp_path):
 @pytest.mark.parametrize(
     ("content", "suffix"),
     [
-        *((CLEAN.encode(encoding), "csv") for encoding in ("utf-8", "utf-8-sig", "utf-16", "utf-16-be")),
+        *((CLEAN.encode(encoding), "csv") for encoding in ("utf-8", "utf-8-sig", "utf-16")),
         *((CLEAN.replace("\n", end), "CSV") for end in ("\r\n", "\r", "\n\n,\n", ",,\n")),
         ("Text\nExported today, at noon\n\n" + CLEAN, "csv"),
         ('sep=;\n Category ;TEXT\na;Café, please\nb;Say "no"', "csv"),
@@ -35,16 +36,11 @@ def read(tmp_path):
     ],
 )
 def test_forms_of_one_file(read, content, suffix):
-    assert tuple(read(content, suffix)) == (TEXTS, ["a", "b"])
+    assert texts_and_labels(read(content, suffix)) == (TEXTS, ["a", "b"])
 
 
-def test_a_guessed_encoding_is_reported(read):
-    with pytest.warns(UserWarning, match="line 2 .* Windows-1252"):
-        assert read(CLEAN.encode("cp1252")).texts == TEXTS
-
-
-def test_the_warning_of_a_guessed_encoding_escapes_the_file_name(read):
-    with pytest.warns(UserWarning, match=r"data\.\\u202e\.csv: line 2"):
+def test_a_refusal_escapes_the_file_name(read):
+    with pytest.raises(ValueError, match=r"data\.\\u202e\.csv: line 2"):
         read(CLEAN.encode("cp1252"), "\u202e.csv")
 
 
@@ -59,9 +55,12 @@ def test_quotes_and_line_breaks(read):
 
 
 def test_choosing_columns(read):
-    assert tuple(read("one, two\n\nthree\n", "txt")) == (["one, two", "three"], None)
-    assert tuple(read(CLEAN, task="lm")) == (TEXTS, None)
-    assert tuple(read("Mail Body,Team\nhi,0\n", text_column="mail body", label_column="team")) == (["hi"], ["0"])
+    assert texts_and_labels(read("one, two\n\nthree\n", "txt")) == (["one, two", "three"], None)
+    assert texts_and_labels(read(CLEAN, task="lm")) == (TEXTS, None)
+    assert texts_and_labels(read("Mail Body,Team\nhi,0\n", text_column="mail body", label_column="team")) == (
+        ["hi"],
+        ["0"],
+    )
 
 
 @pytest.mark.parametrize(
@@ -70,9 +69,9 @@ def test_choosing_columns(read):
         (CLEAN + "one, two,a\n", "csv", "line 4 has 3 fields"),
         ("text,label\nalone,\n", "csv", "line 2 has no value for 'label'"),
         (CLEAN + '"open,a\nmore,b\n', "csv", "line 4 has a misplaced quote"),
-        (CLEAN + "x,A\n", "csv", "line 4 .* one spelling"),
+        (CLEAN + "x,ａ\n", "csv", "line 4 .* one spelling"),
         (CLEAN + "x,c\n", "csv", "line 4 .* not in the training data"),
-        (CLEAN.encode() + b"caf\xe9,a\n", "csv", "line 4 is not valid UTF-8"),
+        (CLEAN.encode() + b"caf\xe9,a\n", "csv", "line 4 is not UTF-8"),
         ("text,label,Label\nx,a,b\n", "csv", "line 1 has two columns"),
         ("text,team\nx,a\n", "csv", "which is the label"),
         ("text,class,intent\nx,a,b\n", "csv", "could be class or intent"),

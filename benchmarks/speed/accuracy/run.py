@@ -61,7 +61,8 @@ def with_decay(job: Job, batches: list[Batch], groups: list[dict[str, Any]]) -> 
 def of_some_classes(examples: Examples) -> Examples:
     classes = examples.classes[::CLASS_STRIDE]
     texts, labels = zip(
-        *((text, label) for text, label in zip(*examples, strict=True) if label in classes), strict=True
+        *((text, label) for text, label in zip(examples.texts, examples.labels, strict=True) if label in classes),
+        strict=True,
     )
     return Examples(list(texts), list(labels))
 

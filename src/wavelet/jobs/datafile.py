@@ -12,16 +12,16 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TypeVar
 
+from wavelet._utils.text.terminal import printable
 from wavelet.jobs.data import image_tables, true_labels
 from wavelet.jobs.data.examples import DataRequest, Examples, check_form
 from wavelet.jobs.data.image_examples import read_image_folders
 from wavelet.jobs.data.image_sources import find_tables, note_on_table
 from wavelet.jobs.data.image_tree import ImageTree
 from wavelet.jobs.data.records import FileContents, read_class_folders, read_files
-from wavelet.jobs.data.sources import EVALUATED_DATA, VALIDATION_DATA, find_files, warn_of_unread_images
+from wavelet.jobs.data.sources import EVALUATED_DATA, VALIDATION_DATA, find_files
 from wavelet.jobs.data.table_examples import TableReader, offer_columns
 from wavelet.jobs.data.tables import NoHeader
-from wavelet.jobs.data.values import printable
 from wavelet.jobs.data.wrapped import check_not_wrapped
 
 _Data = TypeVar("_Data")
@@ -91,11 +91,7 @@ def _read_sources(sources: Sequence[Path], request: DataRequest) -> Examples:
     files = []
     for source, tree in zip(sources, trees, strict=True):
         files += _files_of(source, tree, request, held_out)
-    examples = _read(files, trees, request, are_named=files == list(sources))
-    true_labels.check_labels_of(examples, trees, request)
-    if not examples.are_images:
-        warn_of_unread_images(sources)
-    return examples
+    return _read(files, trees, request, are_named=files == list(sources))
 
 
 def _has_images(tree: ImageTree, request: DataRequest) -> bool:
@@ -136,7 +132,15 @@ def _read(files: list[Path], trees: Sequence[ImageTree], request: DataRequest, *
             ]
         raise ValueError("\n".join(lines)) from error
     notes = (*sorted(contents.notes), *examples.notes)
-    return replace(examples, files=tuple(files), notes=notes, are_whole_files=by_class is not None)
+    examples = replace(examples, files=tuple(files), notes=notes, are_whole_files=by_class is not None)
+    true_labels.warn_of_contest_forms(files)
+    for tree in trees:
+        if examples.are_images:
+            true_labels.check_against_folders(examples, tree, request)
+            true_labels.check_all_are_listed(examples, contents.records, tree, request)
+        else:
+            tree.warn_of_images()
+    return examples
 
 
 @contextmanager

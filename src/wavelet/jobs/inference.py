@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
+from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.engine import Evaluator
 from wavelet.jobs.data.examples import Examples
 from wavelet.jobs.data.input_rows import InputRow
@@ -24,7 +25,7 @@ from wavelet.jobs.metrics import Metrics, classifier_metrics, language_metrics, 
 from wavelet.jobs.pixels import PixelReader, pixels_of
 from wavelet.jobs.pretrained import next_token_loss
 from wavelet.jobs.saved_model import SavedModel
-from wavelet.jobs.tokens import chat_samples, collate, encode, padded_inputs, tokenize
+from wavelet.jobs.tokens import about_cut_texts, chat_samples, collate, encode, padded_inputs, tokenize
 from wavelet.jobs.unlabelled import UnlabelledData
 
 
@@ -60,6 +61,7 @@ def labelled_batches(saved: SavedModel, examples: Examples, indexes: Sequence[in
     samples: Any = [usable[index] for index in indexes if index in usable]
     if not samples:
         raise ValueError("No held-out example has an answer within the maximum length: raise --max-length.")
+    _warn_of_cut_texts([len(sample.tokens) for sample in samples], saved)
     samples.sort(key=lambda sample: len(sample.tokens))
     target_dtype = torch.float64 if examples.scores else None  # rounded targets would hide the model's own rounding
     pad_batch = partial(collate, pad=saved.processor.pad_token_id, target_dtype=target_dtype)
@@ -80,14 +82,24 @@ def metrics_of(saved: SavedModel, batches: Iterable[Any]) -> Metrics:
 def predictions(saved: SavedModel, data: UnlabelledData, batch_size: int) -> Iterator[Prediction]:
     """Yield a prediction for each input in order. Only one batch is tokenized or decoded at a time."""
     evaluator, classes = Evaluator(saved.model, _logits), saved.class_names
+    lengths: list[int] = []
     for start in range(0, len(data.rows), batch_size):
         rows = data.rows[start : start + batch_size]
-        logits = evaluator(_inputs_of(rows, saved.processor, data))
+        inputs = _inputs_of(rows, saved.processor, data)
+        if "attention_mask" in inputs:
+            lengths += inputs["attention_mask"].sum(1).tolist()
+        logits = evaluator(inputs)
         if not logits.isfinite().all():
             raise ValueError("The model's output is not finite, as after a training that diverged: give another model.")
         scores, indexes = (logits.softmax(-1) if classes else logits).max(-1)
         for row, index, score in zip(rows, indexes.tolist(), scores.tolist(), strict=True):
             yield Prediction(row, classes[index] if classes else None, score)
+    _warn_of_cut_texts(lengths, saved)
+
+
+def _warn_of_cut_texts(lengths: Sequence[int], saved: SavedModel) -> None:
+    if lengths and (sentence := about_cut_texts(lengths, saved.processor)):
+        warn(sentence, DataWarning)
 
 
 def _logits(model: nn.Module, batch: dict[str, Tensor]) -> Tensor:

@@ -17,11 +17,12 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, DistributedSampler
 
 from wavelet._utils.phases import Phase, in_phase
+from wavelet._utils.text.terminal import printable
 from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.batches import num_ranks, own_rank
 from wavelet.jobs.data.examples import Examples
 from wavelet.jobs.data.kinds import are_classes
-from wavelet.jobs.data.values import printable, spread
+from wavelet.jobs.data.values import spread
 from wavelet.jobs.hub import from_pretrained, quiet_transformers, require
 from wavelet.jobs.job import Evaluation, Job, Loss, evaluate, set_seeds
 from wavelet.jobs.learning_rate import DefaultRates
@@ -31,7 +32,7 @@ from wavelet.jobs.reading_record import ReadingRecord
 from wavelet.jobs.settings import FineTuning, TrainingData
 from wavelet.jobs.summary import part_lines
 from wavelet.jobs.target_scale import TargetScale, has_head_beside_backbone, prepare_head, warn_of_large_mean
-from wavelet.jobs.tokens import IGNORED, Sample, collate, describe, tokenize
+from wavelet.jobs.tokens import IGNORED, Sample, about_cut_texts, collate, describe, tokenize
 
 _MAX_LENGTH = 512
 _NUM_SAMPLES_TO_FIT_HEAD = 32
@@ -177,7 +178,12 @@ def text_job(
             validation = list(tokenize(data.validation, tokenizer, config.label2id).values())
     if not samples:
         raise ValueError("Only held-out examples have an answer within the maximum length: raise --max-length.")
-    tokenized = _about_tokens(list(usable.values()), tokenizer, is_length_chosen=settings.max_length is not None)
+    tokenized = _about_tokens(
+        list(usable.values()),
+        validation if data.validation else [],
+        tokenizer,
+        is_length_chosen=settings.max_length is not None,
+    )
     validation.sort(key=lambda sample: len(sample.tokens))
 
     kind = "AutoModelForSequenceClassification" if has_head else "AutoModelForCausalLM"
@@ -233,16 +239,15 @@ def _standardized(samples: Sequence[Sample], scale: TargetScale) -> list[Sample]
     return [sample._replace(target=scale.standardized(cast("float", sample.target))) for sample in samples]
 
 
-def _about_tokens(samples: Sequence[Sample], tokenizer: Any, *, is_length_chosen: bool) -> list[str]:
-    limit = tokenizer.model_max_length
+def _about_tokens(
+    samples: Sequence[Sample], validation: Sequence[Sample], tokenizer: Any, *, is_length_chosen: bool
+) -> list[str]:
     lines = ["The first example, as the model sees it:", *part_lines(describe(samples[0], tokenizer))]
-    if num_cut := sum(len(sample.tokens) == limit for sample in samples):
-        sentence = (
-            f"{num_cut:,} of {len(samples):,} texts reach {limit} tokens, and any more are cut off (--max-length)."
-        )
-        if is_length_chosen:
+    for part, texts in ((samples, "texts"), (validation, "validation texts")):
+        sentence = about_cut_texts([len(sample.tokens) for sample in part], tokenizer, texts)
+        if sentence and is_length_chosen:
             lines.append(sentence)
-        else:
+        elif sentence:
             warn(sentence, DataWarning)
     return lines
 

@@ -20,8 +20,8 @@ from wavelet.jobs.held_out import checksums_of_inputs
 from wavelet.jobs.settings import FineTuning, TrainingData
 
 READING_FILE = "wavelet_data.json"
-READING_VERSION = 2
-"""Version 1 lacks ``groups_copies``, whose default is right for it."""
+READING_VERSION = 3
+"""Version 1 lacks ``groups_copies``, whose default is right for it. Only version 3 has the option ``encoding``."""
 _NUM_CHECKSUMS = 8192
 """This sample takes about 100 kB. Of a million training examples, it has eight of any thousand on average."""
 _MIN_OVERLAP = 0.1
@@ -34,7 +34,7 @@ _OPTIONS_BY_ROLE = {
 }
 READING_OPTIONS = (
     *(name for names in _OPTIONS_BY_ROLE.values() for name in names),
-    *("system", "reasoning_column", "ignore_column", "drop_rows", "rows_in", "paragraphs"),
+    *("system", "reasoning_column", "ignore_column", "drop_rows", "rows_in", "paragraphs", "encoding"),
 )
 """The fields of `FineTuning` that say how data is read."""
 

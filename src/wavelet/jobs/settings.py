@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from wavelet._utils.phases import Phase, in_phase
+from wavelet._utils.text.files import encoding_named
 from wavelet.jobs.data.choices import keeping_own_keys
 from wavelet.jobs.data.examples import DataRequest, Examples
 from wavelet.jobs.data.names import Columns, normalize
@@ -125,6 +126,7 @@ class FineTuning:
         weight_decay: AdamW's weight decay; by default 0.01.
         image: A template for the path of each image that a table lists, such as ``"train/{id}.jpg"``.
         image_size: The pixels on each side of the images that the model sees; by default its processor decides.
+        encoding: The encoding of the text files that are not in UTF-8 and have no byte order mark.
     """
 
     data: str | None = None
@@ -156,6 +158,7 @@ class FineTuning:
     weight_decay: float | None = None
     image: str | None = None
     image_size: int | None = None
+    encoding: str | None = None
 
     def __post_init__(self) -> None:
         if self.task not in (None, "classification", "regression", "lm"):
@@ -175,6 +178,10 @@ class FineTuning:
                 raise ValueError(f"{name} takes a list: give [{value!r}].")
         for condition in self.drop_rows or ():
             parse_condition(condition)
+        try:
+            encoding_named(self.encoding or "utf-8")
+        except LookupError:
+            raise ValueError(f"--encoding {self.encoding} cannot be read: give one such as windows-1251.") from None
 
     @in_phase(Phase.READING)
     def read_data(self, model: str | None = None) -> TrainingData:
@@ -260,6 +267,7 @@ class FineTuning:
             conditions=self.drop_rows or (),
             rows_in=RowsIn(self.rows_in, is_validation=like is not None) if self.rows_in else None,
             paragraphs=bool(self.paragraphs),
+            encoding=self.encoding,
             classes=set(like.labels) if like and like.labels else None,
             like=like,
             held_out=held_out,
@@ -274,7 +282,7 @@ class FineTuning:
         for name in ("text", "prompt", "image", "pair", "label", "answer", "system"):
             if (text := getattr(self, name)) is not None:
                 template = templates["text" if name in ("prompt", "image") else name] = Template(text, f"--{name}")
-                if not template.has_fields() and name != "system":
+                if not template.needed_columns() and name != "system":
                     raise ValueError(
                         f"--{name} {text!r} has no field: put a column's name in braces, as in {{{text}}}."
                     )

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 
+from wavelet._utils.text.tables import first_of
+from wavelet._utils.text.terminal import printable
 from wavelet.jobs.data.examples import Examples
 from wavelet.jobs.data.names import as_written
-from wavelet.jobs.data.values import printable
 
 _NUM_CLASSES_SHOWN = 10
 _NUM_FILES_SHOWN = 3
@@ -57,11 +58,11 @@ def _reading(examples: Examples) -> Iterator[str]:
         counts = Counter(examples.labels)
         classes = [f"{name} ({counts[name]:,})" for name in examples.classes]
         yield f"Task: {examples.form}, {len(classes)} {'class' if len(classes) == 1 else 'classes'}"
-        yield f"Classes: {_first_of(classes, _NUM_CLASSES_SHOWN)}"
+        yield f"Classes: {first_of(classes, _NUM_CLASSES_SHOWN)}"
     else:
         yield f"Task: {examples.form}"
     if len(examples.files) > 1:
-        yield f"Files: {_first_of([str(file) for file in examples.files], _NUM_FILES_SHOWN)}"
+        yield f"Files: {first_of([str(file) for file in examples.files], _NUM_FILES_SHOWN)}"
     yield from examples.notes
     columns = examples.columns
     roles = {role: columns.option(role) for role in columns._fields} | (
@@ -74,8 +75,3 @@ def _reading(examples: Examples) -> Iterator[str]:
         yield f"Columns ignored: {', '.join(map(as_written, examples.ignored)) or 'none'}"
     if examples.left_out:
         yield f"Rows left out: {', '.join(f'{count:,} {reason}' for reason, count in examples.left_out.items())}"
-
-
-def _first_of(items: Sequence[str], limit: int) -> str:
-    listed = ", ".join(items[:limit])
-    return f"{listed}, and {len(items) - limit:,} more" if len(items) > limit else listed

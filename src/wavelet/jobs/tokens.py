@@ -59,6 +59,14 @@ def tokenize(examples: Examples, tokenizer: Any, class_ids: Mapping[str, int]) -
     return samples
 
 
+def about_cut_texts(lengths: Sequence[int], tokenizer: Any, texts: str = "texts") -> str | None:
+    """Return a sentence that says how many texts, with these numbers of tokens, reach the maximum length."""
+    limit = tokenizer.model_max_length
+    if num_cut := sum(length >= limit for length in lengths):
+        return f"{num_cut:,} of {len(lengths):,} {texts} reach {limit} tokens, and any more are cut off (--max-length)."
+    return None
+
+
 def chat_samples(chats: Sequence[Chat], tokenizer: Any) -> dict[int, Sample]:
     """Return the samples that keep a token of an answer, by the index of their chat."""
     return {index: sample for index, sample in enumerate(_chat_samples(chats, tokenizer)) if sample is not None}

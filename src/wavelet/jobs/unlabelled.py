@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from wavelet._utils.phases import Phase, in_phase
+from wavelet._utils.text.terminal import printable
 from wavelet.jobs.data.examples import DataRequest
 from wavelet.jobs.data.image_checks import cause_of, check_images, out_of_memory
 from wavelet.jobs.data.image_files import FULL_DECODING, ImageDecoding, open_image
@@ -16,8 +17,8 @@ from wavelet.jobs.data.image_tree import ImageTree
 from wavelet.jobs.data.input_rows import InputReader, InputRow
 from wavelet.jobs.data.names import Columns
 from wavelet.jobs.data.own_outputs import holds_predictions
-from wavelet.jobs.data.sources import EVALUATED_DATA, find_files, suffix_of, warn_of_unread_images
-from wavelet.jobs.data.values import printable, warn_of_data
+from wavelet.jobs.data.sources import EVALUATED_DATA, find_files, is_table, suffix_of
+from wavelet.jobs.data.values import warn_of_data
 from wavelet.jobs.data.wrapped import RowsIn
 from wavelet.jobs.datafile import reporting_errors, run_reader
 from wavelet.jobs.reading_record import ReadingRecord, roles_named_by
@@ -75,12 +76,16 @@ def read_unlabelled(given: FineTuning, record: ReadingRecord, id_column: str | N
         raise ValueError("The model takes texts: leave out --image.")
     if settings.rows_in and not given.rows_in:
         request = replace(request, rows_in=RowsIn(settings.rows_in, is_validation=True))
+    if not given.paragraphs and any(map(is_table, sources)):
+        request = replace(request, paragraphs=False)
     request = replace(request, option=EVALUATED_DATA, is_input_recorded="text" not in roles_named_by(given))
     trained_on = Columns(record.columns.get("text"), record.columns.get("pair"))
-    reader = InputReader(request, trained_on=trained_on, id_column=id_column)
+    reader = InputReader(request, trained_on=trained_on, classes=record.classes, id_column=id_column)
 
     def read() -> list[InputRow]:
         rows: list[InputRow] = []
+        files = {source: find_files(source, option=EVALUATED_DATA) for source in sources if not request.for_images}
+        reader.check_size([file for found in files.values() for file in found])
         for source in sources:
             tree = ImageTree.of(source)
             tree.warn_of_predictions()
@@ -89,7 +94,8 @@ def read_unlabelled(given: FineTuning, record: ReadingRecord, id_column: str | N
             if request.for_images:
                 rows += _images(source, tree, reader, needs_table=bool(given.image or given.drop_rows))
             else:
-                rows += _texts(source, reader, has_whole_files=record.has_whole_files)
+                rows += _texts(source, files[source], reader, has_whole_files=record.has_whole_files)
+                tree.warn_of_images()
         _check_rows(rows, request)
         return rows
 
@@ -113,17 +119,17 @@ def _images(source: Path, tree: ImageTree, reader: InputReader, *, needs_table: 
     elif tree.images:
         raise ValueError(f"{source}: --image and --drop-rows are for a table: name the table, or leave them out.")
     else:
-        for table in find_tables(source, tree, EVALUATED_DATA):
+        reader.check_size(tables := find_tables(source, tree, EVALUATED_DATA))
+        for table in tables:
             yield from reader.read(table)
 
 
-def _texts(source: Path, reader: InputReader, *, has_whole_files: bool) -> Iterator[InputRow]:
-    for file in find_files(source, option=EVALUATED_DATA):
+def _texts(source: Path, files: Sequence[Path], reader: InputReader, *, has_whole_files: bool) -> Iterator[InputRow]:
+    for file in files:
         if has_whole_files and file != source and suffix_of(file) == ".txt":
             yield reader.read_whole(file)
         else:
             yield from reader.read(file)
-    warn_of_unread_images([source])
 
 
 def _check_rows(rows: Sequence[InputRow], request: DataRequest) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.jobs.data.test_saved_reading import FOR_TEXTS, labelled, unlabelled
-from tests.jobs.data_files import MESSAGES, lines
+from tests.jobs.data_files import MESSAGES, lines, texts_and_labels
 from tests.jobs.image_data import read_for_images, write
 
 pytestmark = [pytest.mark.usefixtures("in_empty_folder"), pytest.mark.filterwarnings("ignore::wavelet.DataWarning")]
@@ -51,7 +51,7 @@ def test_evaluate_and_predict_name_the_row(read_for_model):
 
 def test_labels_unused_columns_and_dropped_rows_may_have_one(read):
     rows = [{"text": "It sings.", "label": HALF, "author": HALF}, {"text": HALF, "label": None}]
-    assert tuple(read(lines(*rows))) == (["It sings."], [HALF])
+    assert texts_and_labels(read(lines(*rows))) == (["It sings."], [HALF])
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="Other systems take only valid Unicode as names.")
@@ -59,5 +59,7 @@ def test_names_of_files_need_not_be_utf8():
     write(["d/caf\udce9 {label}/{n}.png"])
     folders = read_for_images("--data d").examples
     assert folders.classes == ["caf\udce9 owl", "caf\udce9 wren"]
-    Path("a.jsonl").write_text(lines(*({"file": file, "label": label} for file, label in zip(*folders, strict=True))))
-    assert tuple(read_for_images("--data a.jsonl").examples) == tuple(folders)
+    Path("a.jsonl").write_text(
+        lines(*({"file": file, "label": label} for file, label in zip(*texts_and_labels(folders), strict=True)))
+    )
+    assert texts_and_labels(read_for_images("--data a.jsonl").examples) == texts_and_labels(folders)

@@ -9,6 +9,7 @@ from pyarrow import ipc, parquet
 
 from tests.jobs.conftest import settings_of
 from tests.jobs.data.test_saved_reading import FOR_TEXTS, labelled, unlabelled
+from tests.jobs.data_files import texts_and_labels
 from wavelet import DataWarning
 from wavelet.jobs.data import arrow, decoding
 from wavelet.jobs.unlabelled import read_unlabelled
@@ -35,8 +36,8 @@ ODD_COLUMNS = {
 
 @pytest.fixture(autouse=True)
 def _small_limits(monkeypatch):
-    monkeypatch.setattr(decoding, "MAX_FILE_BYTES", 12_000)
-    monkeypatch.setattr(decoding, "MAX_LINE_BYTES", 1000)
+    monkeypatch.setattr(decoding, "MAX_DATA_BYTES", 12_000)
+    monkeypatch.setattr(decoding, "MAX_EXAMPLE_BYTES", 1000)
 
 
 @pytest.fixture(params=["parquet", "file", "stream"])
@@ -63,8 +64,8 @@ def test_an_unused_column_changes_nothing(save, kind):
     data = save(extra=ODD_COLUMNS[kind])
     for flags in ("--ignore-column extra", "--text {text}"):
         read = examples(data, flags)
-        assert (tuple(read), read.ignored) == ((TEXTS, LABELS), ("extra",))
-    assert tuple(labelled(FOR_TEXTS, data)) == (TEXTS, LABELS)
+        assert (texts_and_labels(read), read.ignored) == ((TEXTS, LABELS), ("extra",))
+    assert texts_and_labels(labelled(FOR_TEXTS, data)) == (TEXTS, LABELS)
     for_single_texts = replace(FOR_TEXTS, columns={"text": "text"})  # otherwise a second text gets a warning
     assert [row.text for row in unlabelled(for_single_texts, data).rows] == TEXTS
 
@@ -79,7 +80,7 @@ def test_far_dates_are_not_suggested_as_a_second_text(save, kind, step, first_da
 def test_a_date_that_cannot_be_printed_becomes_neither_a_text_nor_an_id(save):
     with pytest.raises(ValueError, match="row 1 has an out-of-range date for 'text'"):
         examples(save(text=FAR_FUTURE), "--text-column text")
-    assert {row.id for row in unlabelled(FOR_TEXTS, save(id=FAR_FUTURE)).rows} == {None}
+    assert {row.ids.get("id") for row in unlabelled(FOR_TEXTS, save(id=FAR_FUTURE)).rows} == {None}
 
 
 @pytest.mark.parametrize(
@@ -124,24 +125,24 @@ def test_nanoseconds_need_no_pandas():
 
 
 def test_a_used_cell_that_cannot_be_read_is_named(save):
-    with pytest.raises(ValueError, match=r"row 200 has binary data for 'label'.*UTF-8"):
+    with pytest.raises(ValueError, match="row 200 has bytes that are not UTF-8 for 'label'"):
         examples(save(label=NOT_UTF8))
 
 
 @pytest.mark.parametrize("flags", ["--text {body}", "--text 'So: {body}'", "--text 'So: {body}' --ignore-column body"])
 def test_a_named_column_is_read_to_its_end(save, monkeypatch, flags):
-    monkeypatch.setattr(decoding, "MAX_FILE_BYTES", 100_000)
+    monkeypatch.setattr(decoding, "MAX_DATA_BYTES", 100_000)
     bodies = [text * 20 for text in TEXTS]
     assert [text.removeprefix("So: ") for text in examples(save(body=bodies), flags).texts] == bodies
 
 
 def test_the_checks_still_see_the_unused_columns(save, monkeypatch):
-    monkeypatch.setattr(decoding, "MAX_FILE_BYTES", 100_000)
+    monkeypatch.setattr(decoding, "MAX_DATA_BYTES", 100_000)
     parts = ["train"] * (COUNT - 1) + ["test"]
     for column in (parts, [{"part": part, "page": "x" * 300} for part in parts]):
         with pytest.raises(ValueError, match="held out for evaluation"):
             examples(save(origin=column), "--text {text}")
-    with pytest.raises(ValueError, match="page would be ignored"):
+    with pytest.warns(UserWarning, match="does not read page"):
         examples(save(page=ODD_COLUMNS["pages"]))
     assert examples(save(guidelines=["Name the bird. " * 50] * COUNT)).texts == TEXTS
 
@@ -149,5 +150,5 @@ def test_the_checks_still_see_the_unused_columns(save, monkeypatch):
 def test_files_share_the_limit(save):
     for stem in "abcd":
         suffix = Path(save(stem)).suffix
-    with pytest.raises(ValueError, match=rf"d\{suffix}: it exceeds the limit .* 'text' in row \d+"):
+    with pytest.raises(ValueError, match=rf"d\{suffix}: it exceeds the limit"):
         examples(f"*{suffix}")

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from tests.jobs.conftest import remedies_in, settings_of
-from tests.jobs.data_files import ASKED, MESSAGES, lines
+from tests.jobs.data_files import ASKED, MESSAGES, lines, texts_and_labels
 from wavelet._utils.text.warnings import DataWarning
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*only (line|row)")
@@ -52,7 +52,7 @@ def test_a_part_that_is_no_text_stops(read, key, message):
 
 def test_contents_may_also_be_a_text(read):
     rows = [{"contents": row["text"], "label": row["label"]} for row in ROWS]
-    assert tuple(read(lines(*rows), flags="--text-column contents")) == (TEXTS, LABELS)
+    assert texts_and_labels(read(lines(*rows), flags="--text-column contents")) == (TEXTS, LABELS)
 
 
 def test_a_message_without_loss_is_not_learned(read):
@@ -89,12 +89,12 @@ def test_an_answer_in_json_stays_text(read):
     ids=["columns", "index", "split", "table"],
 )
 def test_a_data_frame_as_one_object(read, frame):
-    assert tuple(read(json.dumps(frame), "json")) == (TEXTS, LABELS)
+    assert texts_and_labels(read(json.dumps(frame), "json")) == (TEXTS, LABELS)
 
 
 @pytest.mark.parametrize("content", [lines(*ROWS), json.dumps(ROWS, indent=1)], ids=["lines", "array"])
 def test_json_in_a_text_file(read, content):
-    assert tuple(read(content, "txt")) == (TEXTS, LABELS)
+    assert texts_and_labels(read(content, "txt")) == (TEXTS, LABELS)
     assert read(content, "txt", "--task lm").texts == TEXTS
 
 
@@ -102,14 +102,14 @@ def test_json_in_a_text_file(read, content):
 def test_lines_with_labels_are_not_plain_text(remedies, form):
     written = list(map(form.format, TEXTS, LABELS))
     classified, whole = remedies("\n".join(written), "seem to have labels", "txt")
-    assert (tuple(classified), whole.texts) == ((TEXTS, LABELS), written)
+    assert (texts_and_labels(classified), whole.texts) == ((TEXTS, LABELS), written)
 
 
 @pytest.mark.parametrize(
     "texts", [TEXTS, [f"Well, {text}" for text in TEXTS], ["Hello, world", "Goodbye, moon"], ["[Verse]", "{oak}"]]
 )
 def test_prose_is_plain_text(read, texts):
-    assert tuple(read("\n".join(texts), "txt")) == (texts, None)
+    assert texts_and_labels(read("\n".join(texts), "txt")) == (texts, None)
 
 
 def test_a_short_row_does_not_change_what_the_columns_mean(read):
@@ -127,7 +127,7 @@ def test_one_folder_for_each_class(tmp_path):
     assert len(modelling.read(tmp_path).texts) == 8
     (tmp_path / "sources.txt").write_text("From the forester.")
     with pytest.warns(DataWarning, match="first sources"):
-        texts, labels = classifying.read(tmp_path)
+        texts, labels = texts_and_labels(classifying.read(tmp_path))
     assert dict(zip(texts, labels, strict=True)) == {f"{row['text']}\nSo it seems.": row["label"] for row in ROWS}
     listed = settings_of(f"--data x --data {tmp_path / 'fell/1.txt'}").read(tmp_path / "keep/0.txt")
     assert (len(listed.texts), listed.labels) == (4, None)
@@ -142,7 +142,7 @@ def test_tables_in_folders_keep_their_own_labels(tmp_path):
 
 def test_a_text_with_only_its_address_and_date_is_plain_text(read):
     rows = [{"text": text, "timestamp": "2020-01-01", "url": "https://example.org"} for text in TEXTS]
-    assert tuple(read(lines(*rows))) == (TEXTS, None)
+    assert texts_and_labels(read(lines(*rows))) == (TEXTS, None)
     with pytest.raises(ValueError, match=r"--label '{label_id}'"):
         read(lines(*({**row, "label_id": n % 2} for n, row in enumerate(rows))))
 
@@ -172,7 +172,7 @@ def test_a_category_only_sorts_questions_with_answers(read):
 
 def test_lists_of_one_label(read):
     rows = [{**row, "label": [row["label"]]} for row in ROWS]
-    assert tuple(read(lines(*rows))) == (TEXTS, LABELS)
+    assert texts_and_labels(read(lines(*rows))) == (TEXTS, LABELS)
     with pytest.raises(ValueError, match="multi_label"):
         read(lines(*rows, {"text": "A yew.", "label": ["keep", "fell"]}))
 
@@ -181,7 +181,7 @@ def test_labels_that_were_accepted_or_rejected(remedies):
     decisions = ["accept", "reject", "ignore", "accept"]
     rows = [{**row, "answer": decision} for row, decision in zip(ROWS, decisions, strict=True)]
     accepted, _ = remedies(lines(*rows), "answer would be ignored")
-    assert tuple(accepted) == (TEXTS[::3], LABELS[::3])
+    assert texts_and_labels(accepted) == (TEXTS[::3], LABELS[::3])
     decided, _ = remedies(lines(*({**row, "label": "keep"} for row in rows)), "--label-column answer")
     assert decided.labels == ["accept", "reject", "accept"]
 

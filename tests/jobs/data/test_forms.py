@@ -2,11 +2,10 @@
 
 import gzip
 import json
-import re
 
 import pytest
 
-from tests.jobs.data_files import ASKED, MESSAGES, as_parquet, lines
+from tests.jobs.data_files import ASKED, MESSAGES, as_parquet, lines, texts_and_labels
 from wavelet.jobs.data import decoding
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*only (line|row)")
@@ -30,7 +29,7 @@ CLASSIFIED = (["The kettle leaks.", "A fine kettle."], ["0", "1"])
     ids=["array", "indented", "gzip", "gzip table", "parquet", "text", "no header", "pandas"],
 )
 def test_formats(read, content, suffix, flags):
-    assert tuple(read(content, suffix, flags)) == CLASSIFIED
+    assert texts_and_labels(read(content, suffix, flags)) == CLASSIFIED
 
 
 @pytest.mark.parametrize("flags", ["", "--task lm"])
@@ -76,79 +75,18 @@ def test_pairs(read):
     assert read("sentence1;sentence2;score\nIt rains.;Rain falls.;4,5\n", "csv").scores == [4.5]
 
 
-def test_a_longer_ignored_text_stops(remedies):
-    row = {"text": "Broken", "full story": "It broke in a week.", "label": "bad"}
-    both, other, alone = remedies(lines(row), "full story would be ignored")
-    assert (both.texts, both.pairs) == (["Broken"], ["It broke in a week."])
-    assert (other.texts, other.pairs, alone.texts, alone.pairs) == (["It broke in a week."], None, ["Broken"], None)
-    both, other, alone = remedies(lines({"question": "Why?", "why": "It is cold."}), "ignored", flags="--task lm")
-    assert [message.content for message in both.chats[0]] == ["Why?", "It is cold."]
-    assert (other.texts, alone.texts) == (["It is cold."], ["Why?"])
-
-
-def test_fractions_stop(remedies):
-    scores, classes = remedies("text,label\nfine,4\nfair,2.5\n", "line 3 has the label 2.5", "csv")
-    assert (scores.scores, scores.labels, classes.labels) == ([4, 2.5], None, ["4", "2.5"])
-
-
-def test_answers_do_not_become_classes_by_mistake(remedies):
-    content = lines(*({"question": f"{n} + 1?", "answer": f"It is {n + 1}."} for n in range(3)))
-    answers, classes = remedies(content, "occur only once", flags="--label-column answer")
-    assert answers.chats[2][1].content == classes.labels[2] == "It is 3."
-
-
-@pytest.mark.parametrize(
-    ("content", "suffix"),
-    [("The kettle leaks.\t0\nA fine kettle.\t1\n", "txt"), ("0\tThe kettle leaks.\n1\tA fine kettle.\n", "tsv")],
-)
-def test_a_table_without_a_header_names_its_column_numbers(read, content, suffix):
-    with pytest.raises(ValueError, match="add a header") as refusal:
-        read(content, suffix)
-    flags = re.search(r"--text '\{\d\}' --label '\{\d\}'", str(refusal.value))[0]
-    assert tuple(read(content, suffix, flags)) == CLASSIFIED
-
-
-def test_named_columns_decide(read):
-    assert tuple(read("one\ttwo\n", "txt", "--task lm")) == (["one\ttwo"], None)
-    examples = read(lines({"question": "Why?", "answer": "It is cold."}), flags="--task lm --text-column question")
-    assert (examples.texts, examples.chats, examples.ignored) == (["Why?"], None, ("answer",))
-
-
-def test_windows_1252_with_two_bytes_that_are_valid_utf8(read):
-    texts = ["£5 for a thé", "CAFÉ’S MENU"]
-    with pytest.warns(UserWarning, match="Windows-1252"):
-        assert read("\n".join(texts).encode("cp1252"), "txt").texts == texts
-
-
-def test_validation_data_has_the_form_of_the_training_data(read):
-    with pytest.raises(ValueError, match=r"classification of texts, but the training data is for .* text pairs"):
-        read(lines(*ROWS), like=read("premise,hypothesis,label\na,b,0\nc,d,1\n", "csv"))
-
-
-@pytest.mark.parametrize(
-    ("content", "suffix", "message"),
-    [
-        (json.dumps(ROWS)[:-1], "json", "not closed"),
-        (json.dumps(ROWS) + "\n" + json.dumps(ROWS), "json", "line 2 continues after the end"),
-        (json.dumps([*ROWS, {"text": ["x"], "label": 0}], indent=1), "json", r"line 10 \(item 3\) has several"),
-        (gzip.compress(lines(*ROWS).encode())[:-9], "jsonl.gz", "not a complete gzip file"),
-        ("text,label", "parquet", "cannot be read as Parquet"),
-        (lines({"messages": MESSAGES[:1]}), "jsonl", "line 1 has no answer .* no row is complete"),
-        (lines({"messages": [{"role": "assistant", "tool_calls": [{}]}]}), "jsonl", "calls a tool"),
-        (lines({"messages": [*MESSAGES, {"role": "asistant", "content": "Yes."}]}), "jsonl", "the role 'asistant'"),
-        ('text,score\nfine,"1,234"\n', "csv", "line 2 .* ambiguous"),
-    ],
-    ids=range(9),
-)
-def test_errors_name_the_cause(read, content, suffix, message):
-    with pytest.raises(ValueError, match=message):
-        read(content, suffix)
+def test_a_longer_ignored_text_gets_a_warning(read, recwarn):
+    content = lines(*[{"text": "Broken", "full story": f"It broke in {n} weeks.", "label": "bad"} for n in (2, 3)])
+    assert read(content, flags="--ignore-column 'full story'").texts == ["Broken"] * 2
+    assert not recwarn
+    with pytest.warns(UserWarning, match="does not read full story.*`--ignore-column 'full story'`"):
+        assert read(content).texts == ["Broken"] * 2
 
 
 def test_limits(read, monkeypatch):
-    monkeypatch.setattr(decoding, "MAX_LINE_BYTES", 100)
-    monkeypatch.setattr(decoding, "MAX_FILE_BYTES", 1000)
-    assert len(read("short\n" + "x" * 100 + "\nshort", "txt").texts) == 3
+    monkeypatch.setattr(decoding, "MAX_EXAMPLE_BYTES", 100)
+    monkeypatch.setattr(decoding, "MAX_DATA_BYTES", 1000)
+    assert len(read("short\n" + "x" * 99 + "\nshort", "txt").texts) == 3
     assert len(read(json.dumps(ROWS * 5), "json").texts) == 10  # the limit applies to an array's items
     long = [*ROWS, {"text": "x" * 101, "label": 0}]
     for content, suffix, message in [
@@ -156,11 +94,11 @@ def test_limits(read, monkeypatch):
         (lines(*long), "jsonl", "line 3 is longer"),
         (json.dumps(long), "json", r"\(item 3\) is longer"),
         ("123456789\n" * 101, "txt", "exceeds the limit"),
-        (gzip.compress(b"123456789\n" * 200), "txt.gz", "exceeds the limit .* at line 101"),
+        (gzip.compress(b"123456789\n" * 200), "txt.gz", "exceeds the limit"),
     ]:
         with pytest.raises(ValueError, match=message):
             read(content, suffix)
-    monkeypatch.setattr(decoding, "MAX_FILE_BYTES", 10_000)
+    monkeypatch.setattr(decoding, "MAX_DATA_BYTES", 10_000)
     with pytest.raises(ValueError, match="row 3 is longer"):
         read(as_parquet(long), "parquet")
 

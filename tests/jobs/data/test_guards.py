@@ -93,7 +93,7 @@ def test_running_out_of_memory_names_the_file_and_a_remedy(read, monkeypatch, su
     def exhaust(*_):
         raise pyarrow.ArrowMemoryError if suffix == "parquet" else MemoryError
 
-    monkeypatch.setattr(decoding, "_decode", exhaust)
+    monkeypatch.setattr(decoding, "decode", exhaust)
     monkeypatch.setattr(arrow, "_cells", exhaust)
     with pytest.raises(ValueError, match=rf"data\.{suffix}: the memory ran out .* Train on a part") as refusal:
         read(as_parquet([{"text": "An oak."}]) if suffix == "parquet" else table(), suffix)

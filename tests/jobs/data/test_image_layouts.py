@@ -146,7 +146,7 @@ def test_images_in_parquet_do_not_count_towards_the_size_limit(monkeypatch):
     with pytest.raises(ValueError, match="holds images") as refusal:
         settings_of("--data d/train-00000.parquet").read_data()
     assert settings_of(f"--data d/train-00000.parquet {remedies_in(refusal)[0]}").read_data().examples.are_images
-    monkeypatch.setattr(decoding, "MAX_FILE_BYTES", 200)
+    monkeypatch.setattr(decoding, "MAX_DATA_BYTES", 200)
     data, _ = follow_offers("--data d")
     assert data.examples.labels == data.validation.labels == LABELS
     assert [open_image(image).getpixel((0, 0))[0] for image in data.examples.images[::-1]] == [50, 40, 30, 20, 10, 0]

@@ -9,6 +9,7 @@ import pytest
 from PIL import Image
 
 import wavelet
+from tests.jobs.data_files import texts_and_labels
 from wavelet.jobs import FineTuning
 from wavelet.jobs.data import image_files
 from wavelet.jobs.data.image_files import open_image
@@ -34,7 +35,7 @@ def read(data="photos", **options):
 
 
 def listed(examples):
-    return [(Path(path).as_posix(), label) for path, label in zip(*examples, strict=True)]
+    return [(Path(path).as_posix(), label) for path, label in zip(*texts_and_labels(examples), strict=True)]
 
 
 def of(folder, names=TWO_CLASSES):

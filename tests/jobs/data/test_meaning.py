@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.jobs.data_files import ASKED, MESSAGES, as_parquet, lines
+from tests.jobs.data_files import ASKED, MESSAGES, as_parquet, lines, texts_and_labels
 from wavelet._utils.text.warnings import DataWarning
 from wavelet.jobs.summary import summarize
 
@@ -130,20 +130,32 @@ def test_reasoning_is_used_or_ignored_on_request(remedies, row):
         [{"messages": [MESSAGES[0], {**MESSAGES[1], "weight": 0.5}]}],
         [{"messages": MESSAGES, "tools": [{"name": "plant"}]}],
         [{"messages": MESSAGES, "response": "An elm."}],
-        [{**PROMPT, "rating": rating} for rating in (1, 5)],
-        [{**PROMPT, "tone": "dry", "persona": "a bard"}],
         [{**PROMPT, "options": {"temperature": 1}}],
-        [{**PROMPT, "stage": stage} for stage in ("draft", "final")],
         reviews(0, 1, aspect=["kettle", "kettle number"]),
-        reviews(0, 1, topic=["tea", "coffee"]),
-        reviews(0, 1, weight=[0, 2.5]),
-        [{"text": "Fine tea, bad cake.", "on": on, "label": on == "tea"} for on in ("tea", "cake")],
     ],
 )
 def test_a_short_column_or_field_stops_and_each_remedy_works(remedies, rows):
     *_, ignoring = remedies(lines(*rows), "could change what an example means")
     assert ignoring.ignored
     assert len(ignoring.texts) == len(rows)
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        [{**PROMPT, "rating": rating} for rating in (1, 5)],
+        [{**PROMPT, "tone": "dry", "persona": "a bard"}],
+        [{**PROMPT, "stage": stage} for stage in ("draft", "final")],
+        reviews(0, 1, topic=["tea", "coffee"]),
+        reviews(0, 1, weight=[0, 2.5]),
+        [{"text": "Fine tea, bad cake.", "on": on, "label": on == "tea"} for on in ("tea", "cake")],
+    ],
+)
+def test_an_unknown_column_that_could_matter_gets_a_warning(read, rows):
+    with pytest.warns(DataWarning, match="the model does not read"):
+        examples = read(lines(*rows))
+    assert examples.ignored
+    assert len(examples.texts) == len(rows)
 
 
 @pytest.mark.parametrize(
@@ -230,7 +242,7 @@ def test_class_names_keep_their_order_and_reach_validation_data(read):
 
 def test_fasttext(read):
     examples = read("__label__bad It leaks.\n\n__label__good It boils.\n", "txt")
-    assert tuple(examples) == (["It leaks.", "It boils."], ["bad", "good"])
+    assert texts_and_labels(examples) == (["It leaks.", "It boils."], ["bad", "good"])
 
 
 def test_the_fields_of_an_object_can_be_named(read, remedies):
@@ -290,6 +302,6 @@ def test_nothing_from_a_file_controls_the_terminal(read):
     red = "\x1b[31m"
     examples = read(lines(*reviews(f"{red}bad", "good", **{f"{red}_id": [1, 2]})))
     summary = "".join(summarize(examples, 2, 0))
-    with pytest.raises(ValueError, match="would be ignored") as refusal:
+    with pytest.warns(DataWarning, match="does not read") as caught:
         read(lines({**PROMPT, f"{red}tone": "dry"}))
-    assert (summary.count(r"\x1b"), "\x1b" in summary + str(refusal.value)) == (3, False)
+    assert (summary.count(r"\x1b"), "\x1b" in summary + str(caught[0].message)) == (3, False)

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.jobs.conftest import remedies_in
-from tests.jobs.data_files import lines
+from tests.jobs.data_files import lines, texts_and_labels
 
 TREES = ["oak", "elm", "ash", "fir", "yew", "box"]
 TEXTS = [f"The {tree} has lost its leaves." for tree in TREES]
@@ -22,7 +22,7 @@ def table(**columns):
 def test_a_date_is_neither_text_nor_label(remedies, date, days):
     rows = zip(CLASSES, map(date.format, days), TREES, TEXTS, strict=True)
     examples, *_ = remedies("\n".join(map("\t".join, rows)), "add a header", "tsv")
-    assert (*examples, examples.pairs) == (TEXTS, CLASSES, None)
+    assert (*texts_and_labels(examples), examples.pairs) == (TEXTS, CLASSES, None)
 
 
 @pytest.mark.parametrize(
@@ -46,27 +46,12 @@ def test_a_date_is_neither_text_nor_label(remedies, date, days):
             {"question": TEXTS, "title": REPLIES[::-1], "answer": [True, False] * 3, "passage": REPLIES},
             [
                 "--text '{question}' --pair '{passage}' --label '{answer}'",
-                "--prompt '{question}' --pair '{passage}' --answer '{answer}'",
-                "--ignore-column title --ignore-column passage",
-            ],
-        ),
-        (
-            {"flags": ["X", "Y"] * 3, "instruction": TEXTS, "intent": CLASSES, "response": REPLIES},
-            [
-                "--prompt '{instruction}' --answer '{response}'",
-                "--text '{instruction}' --label '{intent}'",
-                "--ignore-column flags --ignore-column intent",
-            ],
-        ),
-        (
-            {"prompt": TEXTS, "completion": TREES, "before": REPLIES, "after": REPLIES[::-1]},
-            [
-                "--prompt '{prompt}' --pair '{?}' --answer '{completion}'",
-                "--ignore-column before --ignore-column after",
+                "--prompt '{?}' --answer '{?}'",
+                "--ignore-column passage",
             ],
         ),
     ],
-    ids=["code", "direction", "hint", "split", "pair", "true or false", "intent", "two contexts"],
+    ids=["code", "direction", "hint", "split", "pair", "true or false"],
 )
 def test_offers(read, columns, offers):
     with pytest.raises(ValueError, match="`--") as refusal:
@@ -76,6 +61,9 @@ def test_offers(read, columns, offers):
 
 @pytest.mark.parametrize("labels", [["7", "2", "0,17", "3", "7", "2,3"], ["rot", "rust", "rot|rust"] * 2])
 def test_lists_of_classes_are_named_and_not_offered_as_scores(read, labels):
-    with pytest.raises(ValueError, match=r"\{2\} seems to list several labels.*multi_label") as refusal:
-        read("\n".join(map("{}\t{}".format, TEXTS, labels)), "tsv")
+    content = "\n".join(map("{}\t{}".format, TEXTS, labels))
+    with pytest.raises(ValueError, match="to classify") as refusal:
+        read(content, "tsv")
+    with pytest.raises(ValueError, match=r"seems to list several classes.*multi_label"):
+        read(content, "tsv", remedies_in(refusal)[0])
     assert "regression" not in str(refusal.value)

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.jobs.data_files import texts_and_labels
 from wavelet.jobs.summary import summarize
 
 TEXTS = ["The oak, I think, is sound", "My elm, alas, rots", "An ash, they say, burns well", "That fir, too, leans"]
@@ -17,7 +18,7 @@ def test_a_label_on_each_line(remedies, form, labels, case):
     texts = list(map(case, TEXTS))
     written = list(map(form.format, texts, labels * 2))
     classified, whole = remedies("\n".join(written), "seem to have labels", "txt")
-    assert (tuple(classified), whole.texts) == ((texts, labels * 2), written)
+    assert (texts_and_labels(classified), whole.texts) == ((texts, labels * 2), written)
 
 
 @pytest.mark.filterwarnings("ignore:.*only line")
@@ -25,7 +26,7 @@ def test_labels_that_are_no_words_need_not_repeat(remedies):
     labels = ["TREE:sound", "TREE:ill", "WOOD:fuel", "TREE:bent"]
     content = "\n".join(map("{} {}".format, labels, TEXTS))
     classified, _ = remedies(content, "'TREE:sound' in line 1", "txt", flags="--task classification")
-    assert tuple(classified) == (TEXTS, labels)
+    assert texts_and_labels(classified) == (TEXTS, labels)
 
 
 def test_a_title_does_not_hide_the_labels_of_a_short_file(read):
@@ -66,7 +67,7 @@ def test_tags_on_words(remedies, content):
 )
 def test_prose_has_an_example_on_each_line(read, texts):
     examples = read("\n".join(texts), "txt")
-    assert tuple(examples) == (texts, None)
+    assert texts_and_labels(examples) == (texts, None)
     assert summarize(examples, 1, 0)[1].startswith("Each line is one example.")
 
 

@@ -87,10 +87,10 @@ def test_a_row_of_totals_gets_a_warning(last):
 
 @pytest.mark.parametrize("indent", [None, 1])
 def test_the_limit_of_an_example_is_for_each_wrapped_row(monkeypatch, indent):
-    monkeypatch.setattr(decoding, "MAX_LINE_BYTES", 1024)
+    monkeypatch.setattr(decoding, "MAX_EXAMPLE_BYTES", 1024)
     rows = [{"text": f"Parcel {number} came on time.", "label": "ab"[number % 2]} for number in range(100)]
     assert len(read("big.json", json.dumps({"data": rows}, indent=indent), rows_in="data").examples.texts) == 100
-    with pytest.raises(ValueError, match="name its list of rows with --rows-in"):
+    with pytest.raises(ValueError, match="Give `--rows-in data`"):
         read("big.json")
     rows[7]["text"] *= 100
     with pytest.raises(ValueError, match="row 8 of data is longer than the limit"):

@@ -153,7 +153,10 @@ def test_deep_images_keep_the_scale_of_the_training():
 def test_inputs_follow_the_templates_and_columns_of_the_training():
     record = trained("a.csv", MAILS, TEMPLATES)
     rows = unlabelled(record, "b.csv", "id,body,title\n07,b,a\n03,d,c\n").rows
-    assert [row[:3] for row in rows] == [("line 2 of b.csv", "07", "a: b"), ("line 3 of b.csv", "03", "c: d")]
+    assert [(row.name, row.ids["id"], row.text) for row in rows] == [
+        ("line 2 of b.csv", "07", "a: b"),
+        ("line 3 of b.csv", "03", "c: d"),
+    ]
     assert [row.text for row in unlabelled(record, "b.txt", "One, two\nThree\n").rows] == ["One, two", "Three"]
     (row,) = unlabelled(trained("a.csv", PAIRS), "b.parquet", as_parquet([{"hypothesis": "b", "premise": "a"}])).rows
     assert (row.text, row.pair) == ("a", "b")
@@ -209,7 +212,9 @@ def test_the_template_of_the_training_does_not_silently_give_training_images():
     for_test, for_training = remedies_in(refusal)
     assert unlabelled(record, "sample_submission.csv", flags=for_training).rows[0].image == Path("train/0.png")
     rows = unlabelled(record, "sample_submission.csv", flags=for_test).rows
-    assert [(row.id, row.image) for row in rows] == [(str(number), Path(f"test/{number}.png")) for number in range(6)]
+    assert [(row.ids["id"], row.image) for row in rows] == [
+        (str(number), Path(f"test/{number}.png")) for number in range(6)
+    ]
 
     with pytest.raises(ValueError, match="test has files of the same names"):
         labelled(record, "solution.csv", table("id,label", "{n},{label}"))

@@ -7,7 +7,7 @@ import pytest
 from pyarrow import ipc
 
 from tests.jobs.conftest import remedies_in, settings_of
-from tests.jobs.data_files import as_parquet, as_table, lines
+from tests.jobs.data_files import as_parquet, as_table, lines, texts_and_labels
 from wavelet._utils.text.warnings import DataWarning
 
 
@@ -54,7 +54,7 @@ def test_several_files(flags, suffix):
 
 def test_a_saved_dataset_has_its_shards_and_class_names():
     save_to_disk("d", ["a", "b"], ["c", "d"])
-    assert tuple(examples("--data d")) == (["a", "b", "c", "d"], ["poor", "fine"] * 2)
+    assert texts_and_labels(examples("--data d")) == (["a", "b", "c", "d"], ["poor", "fine"] * 2)
 
 
 @pytest.mark.filterwarnings("ignore:.*only row")

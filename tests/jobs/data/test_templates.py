@@ -8,7 +8,7 @@ import shlex
 import pytest
 
 from tests.jobs.conftest import remedies_in
-from tests.jobs.data_files import ASKED, MESSAGES, as_parquet, lines
+from tests.jobs.data_files import ASKED, MESSAGES, as_parquet, lines, texts_and_labels
 from wavelet._utils.text.warnings import DataWarning
 from wavelet.jobs import FineTuning
 from wavelet.jobs.summary import summarize
@@ -86,7 +86,7 @@ def test_prompts_from_any_format(read, suffix):
 def test_classes_scores_and_chats(read):
     rows = [{"a": "Tall", "b": tree, "votes": {"mean": n / 2}, "kind": n % 2} for n, tree in enumerate(TREES[:2])]
     named = as_parquet(rows, kind=["soft", "hard"])
-    assert tuple(read(named, "parquet", "--text '{a} {b}' --label {kind}")) == (
+    assert texts_and_labels(read(named, "parquet", "--text '{a} {b}' --label {kind}")) == (
         ["Tall oak", "Tall elm"],
         ["soft", "hard"],
     )

@@ -35,6 +35,6 @@ def test_refusals_of_evaluate(record, name, contents, remedy):
 
 
 def test_the_size_limit_of_predict(monkeypatch):
-    monkeypatch.setattr(decoding, "MAX_FILE_BYTES", 4)
+    monkeypatch.setattr(decoding, "MAX_DATA_BYTES", 4)
     with pytest.raises(ValueError, match=r"MiB: give a part of it\.$"):
         unlabelled(FOR_TEXTS, "a.txt", "It sings.\n")

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.jobs.data_files import ASKED, MESSAGES, lines
+from tests.jobs.data_files import ASKED, MESSAGES, lines, texts_and_labels
 
 TEXTS = [f"The {tree} has lost its leaves." for tree in ("oak", "elm", "ash", "fir")]
 LABELS = ["keep", "fell"] * 2
@@ -22,7 +22,7 @@ ROWS = [{"text": text, "label": label} for text, label in PAIRS]
 )
 def test_the_offer_reads_the_training_rows(remedies, wrapper):
     examples, *_ = remedies(json.dumps(wrapper), "one object, with lists of rows", "json")
-    assert tuple(examples) == (TEXTS, LABELS)
+    assert texts_and_labels(examples) == (TEXTS, LABELS)
 
 
 def test_rows_may_be_texts_or_chats(remedies):
@@ -31,13 +31,13 @@ def test_rows_may_be_texts_or_chats(remedies):
 
 
 def test_a_list_for_each_column_is_a_table(read):
-    assert tuple(read(json.dumps({"text": TEXTS, "label": LABELS}), "json")) == (TEXTS, LABELS)
+    assert texts_and_labels(read(json.dumps({"text": TEXTS, "label": LABELS}), "json")) == (TEXTS, LABELS)
 
 
 def test_inner_rows_inherit_the_fields_of_outer_ones(read):
     groups = [{"label": label, "notes": TEXTS[start::2]} for start, label in enumerate(LABELS[:2])]
     examples = read(json.dumps({"about": "Trees", "groups": groups}), "json", "--rows-in groups.notes")
-    assert (sorted(zip(*examples, strict=True)), examples.ignored) == (sorted(PAIRS), ())
+    assert (sorted(zip(*texts_and_labels(examples), strict=True)), examples.ignored) == (sorted(PAIRS), ())
 
 
 @pytest.mark.parametrize(

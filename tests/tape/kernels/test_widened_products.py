@@ -155,6 +155,21 @@ def test_slow_16_bits_are_named_once(precision, lacks_units, monkeypatch):
     assert ("widened products" in engine.schedule.rewritten) == is_slow
 
 
+@pytest.mark.parametrize("has_units", [False, True])
+def test_float16_is_widened_unless_onednn_takes_it(has_units, monkeypatch):
+    imitate(monkeypatch, **WITH_BF16_VECTORS | {"has_float16_units": has_units})
+    model = Text(width=64)
+    with wavelet.Wavelet(model, None, classify, autocast=torch.float16) as engine:
+        engine.backward(texts())
+    assert ("widened products" in engine.schedule.rewritten) != has_units
+    found = gradients(model)
+    model.zero_grad()
+    with torch.autocast("cpu", torch.float16):
+        loss = classify(model, texts())
+    loss.backward()
+    assert_close(found, gradients(model), IN_16_BITS)
+
+
 @pytest.mark.parametrize("is_callers", [False, True])
 @pytest.mark.parametrize(
     ("options", "path"), [({}, "whole skipping"), ({"microbatches": "auto", "skip": False}, "split trimmed")]

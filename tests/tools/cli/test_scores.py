@@ -186,6 +186,18 @@ def test_a_mean_that_the_model_cannot_hold_gets_a_warning(model, offset, cause, 
     assert cause is None or cause in printed
 
 
+@pytest.mark.parametrize("options", ["", "--lora 1 --lora-target all-linear"])
+def test_a_head_inside_the_backbone_is_scaled_too(options):
+    heads = {"num_self_attends_per_block": 1, "num_self_attention_heads": 2, "num_cross_attention_heads": 2}
+    config = hf.PerceiverConfig(num_latents=4, d_latents=32, d_model=32, max_position_embeddings=64, **heads)
+    hf.PerceiverForSequenceClassification(config).save_pretrained("perceiver")
+    hf.PerceiverTokenizer().save_pretrained("perceiver")
+    targets = write_scores(300_000, 50_000)
+    result = train(f"perceiver {LEARNING} --epochs 2 {options} --output out")
+    assert result["validation_loss"] < 2 * statistics.pvariance(targets)
+    assert evaluate("out --data b.csv")["loss"] == pytest.approx(result["validation_loss"], rel=1e-3)
+
+
 def test_a_target_beyond_float32_is_named_with_its_line(capsys):
     write("b.csv", "text,score", [("oak", 1.5), ("elm", "1e39"), ("ash", 2.5)])
     assert run(["train", "encoder", "--data", "b.csv", "--task", "regression"]) == 2

@@ -26,6 +26,12 @@ def significant(value: float | None, digits: int = 4) -> str:
     return f"{value:.{max(digits - before_point, 0)}f}"
 
 
+def first_of(items: Sequence[str], limit: int) -> str:
+    """List the items up to a limit, and count the others."""
+    listed = ", ".join(items[:limit])
+    return f"{listed}, and {len(items) - limit:,} more" if len(items) > limit else listed
+
+
 def count(value: int) -> str:
     """A count in thousands or millions: 950, 41.2 k, 3.1 M."""
     for limit, unit in ((1_000_000, "M"), (1_000, "k")):

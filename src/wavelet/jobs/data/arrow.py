@@ -7,8 +7,7 @@ suggest options. So if its cells are long, as embeddings or recordings are, only
 from __future__ import annotations
 
 import json
-from collections import Counter
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import zip_longest
 from pathlib import Path
@@ -19,7 +18,7 @@ from wavelet.jobs.data.image_files import is_image
 from wavelet.jobs.data.image_store import EmbeddedImage, ImageStore
 from wavelet.jobs.data.names import column_names, normalize
 from wavelet.jobs.data.tables import Wanted
-from wavelet.jobs.data.values import UNREAD, Record, UnprintableTime
+from wavelet.jobs.data.values import UNREAD, Record, UnreadableValue, size_of
 
 _ROWS_AT_A_TIME = 64  # so that the size limit is noticed before much more than it has been decompressed
 _CATEGORIES_AT_A_TIME = 2**20  # Each batch of a categorical column comes with a copy of all its categories.
@@ -29,102 +28,90 @@ _SAMPLE_SHARE = 1 / 64
 """The share of the size limit that the first rows of an unused column may take, which is 16 MiB."""
 _SHORT_CELL_BYTES = 256
 """A column with shorter cells on average is read to its end, since it could hold ids or mark test rows."""
-_NUMBER_BYTES = 8
 _CONVERSION_ERRORS = (ValueError, OverflowError, KeyError, NotImplementedError)
 """These are raised for nanoseconds without pandas, invalid UTF-8, years beyond 9999, and unknown time zones."""
 _UNPRINTABLE_DATE = "<value out of range"
 """The start of what pyarrow prints in place of a date or a time whose year is too large."""
-_OUT_OF_RANGE = UnprintableTime.described_as("an out-of-range date")
-_UNCONVERTIBLE = b"?"
-"""Stands for any other value that Python cannot hold, such as invalid UTF-8. It is refused only where it is needed."""
+_OUT_OF_RANGE = UnreadableValue(b"an out-of-range date")
 
 
-class ColumnarReader:
-    """Reads Parquet and Arrow files, which share the size limit.
+def read_columnar(path: Path, wanted: Wanted) -> tuple[list[Record], dict[str, list[str]]]:
+    """Return the records, and the class names of each column that has them.
 
-    Args:
-        wanted: The columns that the examples could need, and any store that takes the images in the files. Those images
-            and the ignored columns do not count towards the limits.
+    Images that go to the store in ``wanted``, and the ignored columns, do not count towards the size limits.
+
+    Raises:
+        ValueError: The file is malformed or exceeds a limit, or pyarrow is missing.
     """
-
-    def __init__(self, wanted: Wanted) -> None:
-        self._wanted = wanted
-        self._bytes_by_column = Counter[str]()
-        self._counted_bytes = 0
-
-    def read(self, path: Path) -> tuple[list[Record], dict[str, list[str]]]:
-        """Return the records, and the class names of each column that has them.
-
-        Raises:
-            ValueError: The file is malformed or exceeds a limit, or pyarrow is missing.
-        """
-        kind = "Parquet" if path.suffix.lower() == ".parquet" else "Arrow"
-        try:
-            import pyarrow
-            from pyarrow import parquet
-        except ImportError as error:
-            raise ValueError(f'{kind} needs pyarrow ({error}): pip install "wavelet-train[pretrained]"') from error
-        try:
-            with path.open("rb") if kind == "Parquet" else pyarrow.memory_map(str(path)) as file:
-                if kind == "Parquet":
-                    reader = parquet.ParquetFile(file, buffer_size=_BUFFER_BYTES, pre_buffer=False)
-                    _check_stored_size(reader.metadata, self._wanted.needed)
-                    schema = reader.schema_arrow
-                    columns = (_parquet_arrays(reader, field) for field in schema)
-                else:
-                    schema = _open_arrow(file, []).schema
-                    columns = (_arrow_arrays(file, index) for index in range(len(schema)))
-                return self._records(schema, map(_cells, columns), path), _class_names(schema)
-        except MemoryError:  # which pyarrow raises as one of its own exceptions
-            raise
-        except (pyarrow.ArrowException, OSError) as error:
-            cause = str(error).strip()
-            raise ValueError(f"it cannot be read as {kind} ({cause}): download or write it again") from error
-
-    def _records(self, schema: Any, cells_by_column: Iterable[Iterator[Any]], path: Path) -> list[Record]:
-        names, images = column_names(schema.names, "its schema"), self._wanted.images
-        columns: list[list[Any]] = []
-        for name, column_type, cells in zip(names, schema.types, cells_by_column, strict=True):
-            if images and _holds_files(column_type):
-                numbered = enumerate(cells, 1)
-                columns.append([_stored(cell or {}, f"row {number} of {path}", images) for number, cell in numbered])
+    kind = "Parquet" if path.suffix.lower() == ".parquet" else "Arrow"
+    try:
+        import pyarrow
+        from pyarrow import parquet
+    except ImportError as error:
+        raise ValueError(f'{kind} needs pyarrow ({error}): pip install "wavelet-train[pretrained]"') from error
+    try:
+        with path.open("rb") if kind == "Parquet" else pyarrow.memory_map(str(path)) as file:
+            if kind == "Parquet":
+                reader = parquet.ParquetFile(file, buffer_size=_BUFFER_BYTES, pre_buffer=False)
+                _check_stored_size(reader.metadata, wanted)
+                schema = reader.schema_arrow
+                columns = (_parquet_arrays(reader, field) for field in schema)
             else:
-                columns.append(list(self._within_limits(cells, name, column_type)))
-        rows = enumerate(zip_longest(*columns, fillvalue=UNREAD), 1)
-        return [(f"row {number}", dict(zip(names, row, strict=True))) for number, row in rows]
-
-    def _within_limits(self, cells: Iterator[Any], name: str, column_type: Any) -> Iterator[Any]:
-        """Yield all cells of a column, or only the first ones if they are long and not needed."""
-        from pyarrow import types
-
-        is_needed = name in self._wanted.needed
-        is_ignored = name in self._wanted.ignored and not is_needed
-        could_mark_splits = types.is_struct(column_type) and not _holds_files(column_type)  # beside a long field
-        may_stop_early = is_ignored or not (is_needed or could_mark_splits)
-        sample_bytes = _SAMPLE_SHARE * decoding.MAX_FILE_BYTES - self._bytes_by_column[name]
-        size = 0
-        for number, cell in enumerate(cells, 1):
-            cell_size = _size(cell)
-            if is_needed and cell_size > decoding.MAX_LINE_BYTES:
-                raise decoding.too_long(f"{name!r} in row {number}")
-            yield cell
-            has_sample = size + cell_size > max(sample_bytes, _SHORT_CELL_BYTES * number)
-            if may_stop_early and has_sample and not is_image(cell):  # A column of paths can have any name.
-                break
-            size += cell_size
-            if not is_ignored and self._counted_bytes + size > decoding.MAX_FILE_BYTES:
-                error = decoding.too_large(f"{name!r} in row {number}")
-                raise ValueError(f"{error}, or leave out unused columns with --ignore-column")
-        self._bytes_by_column[name] += size
-        self._counted_bytes += 0 if is_ignored else size
+                schema = _open_arrow(file, []).schema
+                columns = (_arrow_arrays(file, index) for index in range(len(schema)))
+            return _records(schema, map(_cells, columns), path, wanted), _class_names(schema)
+    except MemoryError:  # which pyarrow raises as one of its own exceptions
+        raise
+    except (pyarrow.ArrowException, OSError) as error:
+        cause = str(error).strip()
+        raise ValueError(f"it cannot be read as {kind} ({cause}): download or write it again") from error
 
 
-def _check_stored_size(metadata: Any, needed: Collection[str]) -> None:
+def _records(schema: Any, cells_by_column: Iterable[Iterator[Any]], path: Path, wanted: Wanted) -> list[Record]:
+    names, images = column_names(schema.names, "its schema"), wanted.images
+    columns: list[list[Any]] = []
+    for name, column_type, cells in zip(names, schema.types, cells_by_column, strict=True):
+        if images and _holds_files(column_type):
+            numbered = enumerate(cells, 1)
+            columns.append([_stored(cell or {}, f"row {number} of {path}", images) for number, cell in numbered])
+        else:
+            columns.append(list(_within_limits(cells, name, column_type, wanted)))
+    rows = enumerate(zip_longest(*columns, fillvalue=UNREAD), 1)
+    return [(f"row {number}", dict(zip(names, row, strict=True))) for number, row in rows]
+
+
+def _within_limits(cells: Iterator[Any], name: str, column_type: Any, wanted: Wanted) -> Iterator[Any]:
+    """Yield all cells of a column, or only the first ones if they are long and not needed."""
+    from pyarrow import types
+
+    is_needed = name in wanted.needed
+    is_ignored = name in wanted.ignored and not is_needed
+    could_mark_splits = types.is_struct(column_type) and not _holds_files(column_type)  # beside a long field
+    may_stop_early = is_ignored or not (is_needed or could_mark_splits)
+    sample_bytes = _SAMPLE_SHARE * decoding.MAX_DATA_BYTES - wanted.size.by_column[name]
+    size = 0
+    for number, cell in enumerate(cells, 1):
+        cell_size = size_of(cell)
+        if is_needed and cell_size > decoding.MAX_EXAMPLE_BYTES:
+            raise decoding.too_long(f"{name!r} in row {number}")
+        yield cell
+        has_sample = size + cell_size > max(sample_bytes, _SHORT_CELL_BYTES * number)
+        if may_stop_early and has_sample and not is_image(cell):  # A column of paths can have any name.
+            break
+        size += cell_size
+        if not is_ignored and wanted.size.total + size > decoding.MAX_DATA_BYTES:
+            error = decoding.too_large(f"{name!r} in row {number}")
+            raise ValueError(f"{error}, or leave out unused columns with --ignore-column")
+    wanted.size.by_column[name] += size
+    wanted.size.total += 0 if is_ignored else size
+
+
+def _check_stored_size(metadata: Any, wanted: Wanted) -> None:
     """Refuse a Parquet file at once if the needed texts exceed the limit even in their encoded form."""
     groups = map(metadata.row_group, range(metadata.num_row_groups))
     chunks = (group.column(index) for group in groups for index in range(group.num_columns))
-    size = sum(chunk.total_uncompressed_size for chunk in chunks if normalize(chunk.path_in_schema) in needed)
-    if size > decoding.MAX_FILE_BYTES:
+    size = sum(chunk.total_uncompressed_size for chunk in chunks if normalize(chunk.path_in_schema) in wanted.needed)
+    if wanted.size.total + size > decoding.MAX_DATA_BYTES:
         raise decoding.too_large()
 
 
@@ -176,8 +163,8 @@ def _converted(scalar: Any) -> Any:
             return _converted(scalar.value)
         return _OUT_OF_RANGE if _is_out_of_range(scalar) else scalar.cast("string").as_py()
     if zone := getattr(scalar.type, "tz", None):
-        return UnprintableTime.described_as(f"a time in the unknown zone {zone!r}")
-    return _UNCONVERTIBLE
+        return UnreadableValue(f"a time in the unknown zone {zone!r}".encode())
+    return UnreadableValue(b"bytes that are not UTF-8")
 
 
 def _is_out_of_range(scalar: Any) -> bool:
@@ -187,15 +174,6 @@ def _is_out_of_range(scalar: Any) -> bool:
     if types.is_timestamp(scalar.type):  # With a time zone, pyarrow would print a wrong date instead of saying so.
         scalar = scalar.cast(timestamp(scalar.type.unit))
     return bool(types.is_temporal(scalar.type) and scalar.cast("string").as_py().startswith(_UNPRINTABLE_DATE))
-
-
-def _size(value: Any) -> int:
-    """Return the bytes of a value. pyarrow's own count includes what a slice shares with other rows."""
-    if isinstance(value, str):
-        return len(value.encode())
-    if isinstance(value, list | tuple | dict):
-        return sum(map(_size, value.values() if isinstance(value, dict) else value))
-    return len(value) if isinstance(value, bytes) else _NUMBER_BYTES
 
 
 def _holds_files(column_type: Any) -> bool:

@@ -9,7 +9,7 @@ from contextvars import ContextVar
 from string import ascii_uppercase
 from typing import Any, NamedTuple
 
-from wavelet._utils.text.terminal import quoted
+from wavelet.jobs.data.rows import dropping
 from wavelet.jobs.data.values import Record, as_number, is_blank, spelling, string_at
 
 _KEEPS_OWN_KEYS = ContextVar("keeps_own_keys", default=False)
@@ -144,5 +144,5 @@ def _only_fitting(
     misfit = min(readings, key=lambda indexes: indexes.count(None)).index(None)
     raise ValueError(
         f"{places[misfit]} has the answer {answers[misfit]!r}, which names none of its choices. Correct it, or give "
-        f"`--drop-rows {quoted(f'{column}={answers[misfit]}')}`"
+        f"`{dropping(column, answers[misfit])}`"
     )

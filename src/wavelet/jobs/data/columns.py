@@ -6,10 +6,9 @@ from collections.abc import Sequence
 
 from wavelet.jobs.data import forms, names
 from wavelet.jobs.data.chats import holds_chats
-from wavelet.jobs.data.image_files import is_image
 from wavelet.jobs.data.names import Columns, is_identifying
 from wavelet.jobs.data.offers import show_and_offer
-from wavelet.jobs.data.values import Record, as_number, check_characters, filled, is_blank, spread
+from wavelet.jobs.data.values import Record, as_number, filled, spread
 
 
 class _Undecided(ValueError):
@@ -35,7 +34,7 @@ def choose_columns(records: Sequence[Record], present: Sequence[str], asked: Col
             raise _Undecided(f"no column is named {unknown[0]}")
         chosen = _generating(sample, present, asked, task) or _reading(sample, present, asked, task)
     except _Undecided as error:
-        forms.check_unrecognized(records, present, asked)
+        forms.check_not_tokens(records, present)
         if task in (None, "classification") and not asked.names():
             forms.check_plural_labels(records, present)
         hint = "" if task == "lm" else forms.hint_at_several_labels(records, present)
@@ -44,27 +43,14 @@ def choose_columns(records: Sequence[Record], present: Sequence[str], asked: Col
         raise ValueError(f"one column has two roles in {chosen.flags()}: give each option its own column")
     if chosen.pair and not (chosen.label or chosen.answer):
         raise ValueError("a pair of texts needs something to predict: give --label or --answer")
-    try:
-        forms.check_lists(records, chosen)
-    except forms.SeveralLabels as error:
+    forms.check_not_tokens(records, [chosen.text or ""])
+    if forms.has_several_labels(records, chosen.label or ""):
         others = [name for name in present if name not in chosen and not is_identifying(name, filled(sample, name))]
-        if asked.label or not others:
-            raise
-        raise ValueError(f"{error}. Another field may be the one to use. {show_and_offer(records, task)}") from None
+        offer = f". Another field may be the one to use. {show_and_offer(records, task)}" if others else ""
+        raise ValueError(f"{chosen.label} holds a list of labels. {forms.MULTI_LABEL}{'' if asked.label else offer}")
     if isinstance(next(iter(filled(records, chosen.text or "")), None), dict):
         raise ValueError(f"{chosen.text or ''} holds an object. {show_and_offer(records, None)}")
-    _check_texts(records, chosen)
     return chosen
-
-
-def _check_texts(records: Sequence[Record], chosen: Columns) -> None:
-    """Check the characters of the texts and pairs, except in incomplete rows, which will be left out."""
-    for column in filter(None, (chosen.text, chosen.pair)):
-        for place, values in records:
-            text = values.get(column)
-            is_doubtful = isinstance(text, str) and not text.isascii() and not is_image(text)
-            if is_doubtful and not any(is_blank(values.get(name)) for name in chosen.names()):
-                check_characters(str(text), place, column)
 
 
 def _generating(sample: Sequence[Record], present: Sequence[str], asked: Columns, task: str | None) -> Columns | None:
@@ -104,8 +90,7 @@ def _reading(sample: Sequence[Record], present: Sequence[str], asked: Columns, t
     """The columns of texts or pairs, with their labels unless the task is language modelling."""
     text, pair = asked.text, asked.pair
     if not text and not pair and task != "lm":
-        pairs = (known for known in names.PAIRS if set(known) <= set(present) - {asked.label})
-        text, pair = next((known for known in pairs if "text" in known or "text" not in present), (None, None))
+        text, pair = names.usual_pair([name for name in present if name != asked.label]) or (None, None)
     others = [name for name in present if name != pair]
     text = text or _one(others, names.TEXT_COLUMNS, "text")
     if task == "lm":

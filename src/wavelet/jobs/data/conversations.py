@@ -167,7 +167,7 @@ def _with_system_and_history(chat: Chat, record: Record, companions: Companions)
         if own_system and own_system[0].content.strip() != system[0].content.strip():
             raise ValueError(
                 f"{place} has a system message, and another in {companions.system!r}. "
-                f"Give `--ignore-column {companions.system}` to use the message"
+                f"Give `{names.ignoring(companions.system)}` to use the message"
             )
     return [*(own_system or system), *earlier, *chat[len(own_system) :]]
 
@@ -181,7 +181,7 @@ def _earlier_turns(history: Any, place: str, companions: Companions) -> Chat:
         return [Message(role, text) for pair in history for role, text in zip(("user", "assistant"), pair, strict=True)]
     raise ValueError(
         f"{place} has neither messages nor pairs of a prompt and an answer in {companions.history!r}. "
-        f"Write them as such in a JSON file, or give `--ignore-column {companions.history}` to leave them out"
+        f"Write them as such in a JSON file, or give `{names.ignoring(companions.history or '')}` to leave them out"
     )
 
 

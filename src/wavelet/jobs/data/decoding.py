@@ -1,95 +1,75 @@
-"""Reads a file as text within the size limits, whatever its compression, encoding and line endings."""
+"""Reads data files as text, and keeps a data set within the size limits."""
 
 from __future__ import annotations
 
-import codecs
 import gzip
-import re
 import zlib
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from io import BufferedIOBase
 from pathlib import Path
 
-from wavelet.jobs.data.values import warn_of_data
+from wavelet._utils.text.files import decode
 
-MAX_LINE_BYTES = 16 * 2**20
-MAX_FILE_BYTES = 2**30
+MAX_EXAMPLE_BYTES = 16 * 2**20
+MAX_DATA_BYTES = 2**30
+COLUMNAR = (".parquet", ".arrow")
 
-_ARRAY = re.compile(rb"[\s\0\xef\xbb\xbf\xfe\xff]*\[")  # after a byte order mark, in any encoding
+
+class DataSize:
+    """Counts the uncompressed bytes of all files of a data set: text files as a whole, and others by their columns."""
+
+    def __init__(self) -> None:
+        self.total = 0
+        self.by_column = Counter[str]()
+        self._counted: set[Path] = set()
+
+    def add_files(self, files: Iterable[Path]) -> None:
+        """Count the text files without keeping their contents, so that a refusal comes before any is parsed."""
+        for path in files:
+            if path.suffix.lower() not in COLUMNAR and path not in self._counted and path.is_file():
+                self._counted.add(path)
+                with opened(path) as file:  # Seeking in a gzip file decompresses it, up to its end.
+                    self.total += file.seek(MAX_DATA_BYTES + 1) if _is_gzip(path) else path.stat().st_size
+                if self.total > MAX_DATA_BYTES:
+                    raise too_large(path.name if len(self._counted) > 1 else None)
 
 
-def read_text(path: Path, *, is_json: bool, wraps_rows: bool = False) -> str:
-    """Return a file's text with ``\\n`` line endings.
-
-    The limit on a line's length does not apply to a JSON array, or if `wraps_rows` says that one object holds all rows.
-
-    Raises:
-        ValueError: The file exceeds a limit, or is not text.
-    """
+@contextmanager
+def opened(path: Path) -> Iterator[BufferedIOBase]:
+    """Open a file for its uncompressed bytes. A damaged gzip file raises a ValueError."""
     try:
-        raw = _read_bytes(path, is_json, wraps_rows)
+        with gzip.open(path) if _is_gzip(path) else path.open("rb") as file:
+            yield file
     except (gzip.BadGzipFile, EOFError, zlib.error) as error:
-        raise ValueError(f"it is not a complete gzip file ({error}): download or compress it again") from error
-    return _decode(raw, path).replace("\r\n", "\n").replace("\r", "\n")
+        raise ValueError(f"{path.name} is not a complete gzip file ({error}): download or compress it again") from error
 
 
-def too_long(place: str, *, may_wrap_rows: bool = False) -> ValueError:
-    """The error for an example beyond `MAX_LINE_BYTES`."""
-    remedy = "split it into several examples" + (", or name its list of rows with --rows-in" if may_wrap_rows else "")
-    return ValueError(f"{place} is longer than the limit of {MAX_LINE_BYTES >> 20} MiB: {remedy}")
+def read_text(path: Path, encoding: str | None) -> str:
+    """Return a file's text with ``\\n`` line endings, or raise a ValueError. ``encoding`` is that of ``--encoding``."""
+    try:
+        with opened(path) as file:
+            text = decode(file.read(), encoding)
+    except UnicodeError as error:
+        remedy = "name the file's encoding with --encoding, such as windows-1252, windows-1251, gbk or utf-16le"
+        raise ValueError(f"{error}: {remedy}, or save it as UTF-8") from error
+    # Joined files have a byte order mark at each seam, and Windows' copy ends them with Ctrl-Z.
+    return text.replace("\ufeff", "").removesuffix("\x1a").replace("\r\n", "\n").replace("\r", "\n")
+
+
+def too_long(place: str) -> ValueError:
+    """The error for an example beyond `MAX_EXAMPLE_BYTES`."""
+    return ValueError(
+        f"{place} is longer than the limit of {MAX_EXAMPLE_BYTES >> 20} MiB: split it into several examples"
+    )
 
 
 def too_large(place: str | None = None) -> ValueError:
-    """The error for a file that exceeds `MAX_FILE_BYTES`, at `place` if that is known."""
+    """The error for data that exceeds `MAX_DATA_BYTES`, at `place` if that is known."""
     where = f" at {place}" if place else ""
-    return ValueError(f"it exceeds the limit of {MAX_FILE_BYTES >> 20:,} MiB{where}: give a part of it")
+    return ValueError(f"it exceeds the limit of {MAX_DATA_BYTES >> 20:,} MiB{where}: give a part of it")
 
 
-def _read_bytes(path: Path, is_json: bool, wraps_rows: bool) -> bytearray:
-    if path.stat().st_size > MAX_FILE_BYTES:
-        raise too_large()
-    raw, line_start = bytearray(), 0
-    with gzip.open(path) if path.suffix.lower() == ".gz" else path.open("rb") as file:
-        while chunk := file.read(MAX_LINE_BYTES // 64):  # only a line from an earlier chunk can be too long
-            start = len(raw)
-            raw += chunk
-            ends = [index for end in (b"\n", b"\r") if (index := raw.find(end, start)) >= 0]
-            is_long = min(ends, default=len(raw)) - line_start > MAX_LINE_BYTES
-            if is_long and not (wraps_rows or (is_json and _ARRAY.match(raw))):
-                raise too_long(_line_at(raw, line_start), may_wrap_rows=is_json and line_start == 0)
-            if len(raw) > MAX_FILE_BYTES:
-                raise too_large(_line_at(raw, MAX_FILE_BYTES))
-            if ends:
-                line_start = max(raw.rfind(b"\n", start), raw.rfind(b"\r", start)) + 1
-    return raw
-
-
-def _line_at(raw: bytearray, offset: int) -> str:
-    num_ends = raw.count(b"\n", 0, offset) or raw.count(b"\r", 0, offset)
-    return f"line {num_ends + 1}"
-
-
-def _decode(raw: bytearray, path: Path) -> str:
-    encoding = "utf-8"
-    if raw.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
-        encoding = "utf-32"
-    elif raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        encoding = "utf-16"
-    elif raw.count(0) > len(raw) / 4:
-        encoding = "utf-16-le" if raw[1::2].count(0) > raw[::2].count(0) else "utf-16-be"
-    try:
-        text = raw.decode(encoding)
-    except UnicodeDecodeError as error:
-        line = raw[: error.start].decode(encoding, "replace").count("\n") + 1
-        text = raw.decode("cp1252", "replace")
-        if encoding != "utf-8" or _is_mostly_utf8(raw) or "\ufffd" in text or "\0" in text:
-            raise ValueError(f"line {line} is not valid {encoding.upper()}: save the file as UTF-8 text") from error
-        warn_of_data(f"{path}: line {line} is not UTF-8, so the file is read as Windows-1252.")
-    if "\0" in text:
-        line = text.count("\n", 0, text.index("\0")) + 1
-        raise ValueError(f"line {line} has a NUL character: save the file as UTF-8 text")
-    return text.replace("\ufeff", "").removesuffix("\x1a")
-
-
-def _is_mostly_utf8(raw: bytearray) -> bool:
-    """Whether valid multibyte characters are at least as many as invalid bytes. Windows-1252 has a few by chance."""
-    valid = raw.decode("utf-8", "ignore")
-    return len(valid) - len(valid.encode("ascii", "ignore")) >= len(raw) - len(valid.encode())
+def _is_gzip(path: Path) -> bool:
+    return path.suffix.lower() == ".gz"

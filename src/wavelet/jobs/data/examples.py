@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field, replace
 from pathlib import Path
 
 from wavelet.jobs.data import names
 from wavelet.jobs.data.chats import Chat
+from wavelet.jobs.data.decoding import DataSize
 from wavelet.jobs.data.image_files import FULL_DECODING, ImageDecoding, ImageSource
+from wavelet.jobs.data.image_store import ImageStore
 from wavelet.jobs.data.names import Columns, TemplateName
 from wavelet.jobs.data.rows import RowSelection, parse_condition
 from wavelet.jobs.data.sources import SourceOption
@@ -23,7 +25,7 @@ _NO_COLUMNS = Columns()
 
 @dataclass(frozen=True)
 class Examples:
-    """The examples that were read from data files. It unpacks as ``texts, labels``.
+    """The examples that were read from data files.
 
     Args:
         texts: One string for each example: its text, the first text of its pair, the message before its chat's first
@@ -64,9 +66,6 @@ class Examples:
     images: Sequence[ImageSource] = ()
     decoding: ImageDecoding = FULL_DECODING
     are_whole_files: bool = False
-
-    def __iter__(self) -> Iterator[list[str] | None]:
-        return iter((self.texts, self.labels))
 
     @property
     def classes(self) -> list[str]:
@@ -117,6 +116,7 @@ class DataRequest:
         conditions: The ``COLUMN=VALUE`` conditions of ``--drop-rows``.
         rows_in: Where the rows are inside a JSON object.
         paragraphs: Whether blank lines divide plain text into examples.
+        encoding: The encoding of the text files that are not in UTF-8.
         classes: The labels that are allowed, or None for any.
         like: The training examples that validation data must match, or None when training data is read.
         held_out: The paths to exclude from folders and patterns, usually those of ``--validation``.
@@ -132,6 +132,7 @@ class DataRequest:
     conditions: Sequence[str]
     rows_in: RowsIn | None
     paragraphs: bool
+    encoding: str | None
     classes: Collection[str] | None
     like: Examples | None
     held_out: Sequence[Path]
@@ -144,16 +145,18 @@ class DataRequest:
 
     def wanted(self) -> Wanted:
         """Return the options that the file readers need: the columns to expect, and how to divide a file into rows."""
-        wanted = Wanted(
+        return Wanted(
             Columns(*(None if isinstance(name, TemplateName) else name for name in self.asked)),
             [columns for template in self.templates for columns in template.needed_columns()],
             whole_lines=self.task == "lm",
+            size=DataSize(),
+            encoding=self.encoding,
             rows_in=self.rows_in,
             paragraphs=self.paragraphs,
+            images=ImageStore() if self.for_images else None,
             needed=self._needed_columns(),
             ignored=self.ignored,
         )
-        return wanted.of_images() if self.for_images else wanted
 
     def _needed_columns(self) -> set[str]:
         """Return the columns that the options name, and the usual names for the roles that they leave open."""

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from wavelet.jobs.data import kinds, names
-from wavelet.jobs.data.names import Columns, as_written, normalize
+from wavelet.jobs.data.names import Columns, as_written
 from wavelet.jobs.data.values import Record, as_number, filled, is_messages, spread
 
 _NUM_SAMPLED = 200
@@ -27,10 +27,6 @@ MULTI_LABEL = _needs_job_file("Classification with several labels for each text"
 PREFERENCES = _needs_job_file("Comparing such answers", "preferences")
 TOKENIZED = _needs_job_file("Data with token ids", "my_job")
 TOOL_CALLS = _needs_job_file("Data with tool calls", "tool_calls")
-
-
-class SeveralLabels(ValueError):
-    """The column of labels holds lists."""
 
 
 def check_preferences(records: Sequence[Record], present: Sequence[str], asked: Columns) -> None:
@@ -51,42 +47,27 @@ def check_preferences(records: Sequence[Record], present: Sequence[str], asked: 
     )
 
 
-def check_lists(records: Sequence[Record], columns: Columns) -> None:
-    """Raise a ValueError if the chosen text is a list of words, or a label lists several classes."""
-    text = next(iter(filled(records, columns.text or "")), None)
-    if _is_flat_list(text):
-        _check_tokenized(columns.names())
-    if _is_flat_list(text) and (tags := _tags_beside(records, columns.text)):
-        raise _labels_for_words(tags, columns.text or "")
-    if _has_several_labels(records, columns.label or ""):
-        raise _several_labels(columns.label or "")
-
-
-def check_unrecognized(records: Sequence[Record], present: Sequence[str], asked: Columns) -> None:
-    """For data whose columns could not be chosen, raise a more specific ValueError if its form needs a job file."""
-    sample = records[:_NUM_SAMPLED]
-    listed = [normalize(name) for name in (asked.label or "").split(",")]
-    if len(listed) > 1 and asked.label not in present and set(listed) <= set(present):
-        raise ValueError(f"--label-column takes one column. {MULTI_LABEL}")
-    _check_tokenized(present)
-    for name in present:
-        first = next(iter(filled(sample, name)), None)
-        if _is_flat_list(first) and (tags := _tags_beside(sample, name)):
-            raise _labels_for_words(tags, name)
-        if name in names.LABEL_COLUMNS and _has_several_labels(sample, name):
-            raise _several_labels(name)
+def check_not_tokens(records: Sequence[Record], columns: Sequence[str]) -> None:
+    """Raise a ValueError if one of the columns that could be the text holds token ids, or words with their tags."""
+    for name in columns:
+        if name == "input_ids":
+            raise ValueError(f"it is already tokenized, and the command reads only text. {TOKENIZED}")
+        if _is_flat_list(next(iter(filled(records, name)), None)) and (tags := _tags_beside(records, name)):
+            raise ValueError(f"{tags} has a label for each word of {name}. {TOKEN_CLASSIFICATION}")
 
 
 def check_plural_labels(records: Sequence[Record], present: Sequence[str]) -> None:
     """Raise a ValueError if texts without a label have lists in a column such as ``intents``."""
-    if not set(present) & set(names.TEXT_COLUMNS):
-        return
-    for name in present:
-        if name in _PLURAL_LABEL_COLUMNS and _has_several_labels(records, name):
-            raise SeveralLabels(
-                f"{name} holds several labels for a text. {MULTI_LABEL}. To use another field, give --text with "
-                "--label, or --prompt with --answer"
+    for name in _PLURAL_LABEL_COLUMNS if set(present) & set(names.TEXT_COLUMNS) else ():
+        if has_several_labels(records, name):
+            raise ValueError(
+                f"{name} holds several labels for a text. {MULTI_LABEL}. To use another field, give --label"
             )
+
+
+def has_several_labels(records: Sequence[Record], column: str) -> bool:
+    """Whether a column has a list of several values in any row."""
+    return any(_is_flat_list(value) and len(value) > 1 for value in filled(records, column))
 
 
 def check_not_parallel(lines_by_file: Mapping[Path, Sequence[Record]]) -> None:
@@ -109,31 +90,12 @@ def _are_labels(file: Path, lines: Sequence[Record]) -> bool:
     return len(set(values)) < len(values) and kinds.are_classes(values) and not kinds.is_prose(values)
 
 
-def _labels_for_words(tags: str, words: str) -> ValueError:
-    return ValueError(f"{tags} has a label for each word of {words}. {TOKEN_CLASSIFICATION}")
-
-
-def _several_labels(column: str) -> ValueError:
-    return SeveralLabels(f"{column} holds a list of labels. {MULTI_LABEL}")
-
-
 def hint_at_several_labels(records: Sequence[Record], present: Sequence[str]) -> str:
     """Return a hint for an error message if several columns hold only 0 and 1, as in multi-label data."""
     sample = records[:_NUM_SAMPLED]
-    columns = {name: filled(sample, name) for name in present}
-    found = [name for name, values in columns.items() if values and all(as_number(v) in (0, 1) for v in values)]
-    if len(found) < 2:
-        return ""
-    return f". The columns {', '.join(map(as_written, found))} look like one label each. {MULTI_LABEL}"
-
-
-def _check_tokenized(columns: Sequence[str]) -> None:
-    if "input_ids" in columns:
-        raise ValueError(f"it is already tokenized, and the command reads only text. {TOKENIZED}")
-
-
-def _has_several_labels(records: Sequence[Record], column: str) -> bool:
-    return any(_is_flat_list(value) and len(value) > 1 for value in filled(records, column))
+    flags = [name for name in present if set(map(as_number, filled(sample, name))) in ({0}, {1}, {0, 1})]
+    listed = ", ".join(map(as_written, flags))
+    return f". The columns {listed} look like one label each. {MULTI_LABEL}" if len(flags) > 1 else ""
 
 
 def _is_flat_list(value: Any) -> bool:

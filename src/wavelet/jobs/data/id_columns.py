@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from decimal import Decimal
 
 from wavelet.jobs.data.names import as_written, normalize
-from wavelet.jobs.data.values import Record, columns_of, filled, is_blank, string_at
+from wavelet.jobs.data.values import Record, StrippedCell, WrittenNumber, columns_of, filled, is_blank, string_at
 
 Id = str | int | float | None
 
 _HEADED_ID = re.compile(r"(.*_)?(id|idx|uid|uuid|guid)|index")
 """The names of the columns that get the heading ``id``, on which programs that read the predictions rely."""
 _CAMEL_CASE_ID = re.compile(r".+Id|.*[a-z\d]ID")
-OWN_HEADINGS = ("input", "text", "pair", "label", "score")
+_OWN_HEADINGS = ("input", "text", "pair", "label", "score")
 """The columns of the predictions that hold no ids."""
 
 
@@ -31,10 +32,10 @@ def choose_id_columns(records: Sequence[Record], asked: str | None) -> dict[str,
         name = next((name for name in columns if name == normalize(asked)), None)
         if name is None:
             raise ValueError(f"its columns are {', '.join(map(as_written, columns))}: correct --id-column {asked}")
-        if name in OWN_HEADINGS:
+        if name in _OWN_HEADINGS:
             raise ValueError(f"the predictions have their own column {name}: rename it, or give another --id-column")
         return {as_written(name): name}
-    if "id" in columns and all(isinstance(value, str | int | float) for value in filled(records, "id")):
+    if "id" in columns and _could_be_ids(records, "id"):
         return {"id": columns[columns.index("id")]}
     named = [name for name in columns if _HEADED_ID.fullmatch(name) or _CAMEL_CASE_ID.fullmatch(as_written(name))]
     found = [name for name in named if _tells_rows_apart(records, name)]
@@ -49,12 +50,23 @@ def id_at(record: Record, column: str) -> Id:
     """Return an id as the file has it. A value that JSON cannot hold, such as a date, becomes a string."""
     value = record[1].get(column)
     if isinstance(value, str):
-        return value
+        return value.written if isinstance(value, StrippedCell) else value
     if is_blank(value):
         return None
+    if isinstance(value, Decimal):
+        return WrittenNumber(f"{value:f}")
     return value if isinstance(value, int | float) else string_at(record, column)
 
 
+def as_text(value: Id) -> str:
+    """Return an id in its file's spelling."""
+    return value.written if isinstance(value, WrittenNumber) else str(value)
+
+
+def _could_be_ids(records: Sequence[Record], column: str) -> bool:
+    return not any(isinstance(value, list | dict | bytes) for value in filled(records, column))
+
+
 def _tells_rows_apart(records: Sequence[Record], column: str) -> bool:
-    values = filled(records, column)
-    return all(isinstance(value, str | int) for value in values) and len(set(values)) == len(records)
+    is_complete = _could_be_ids(records, column) and len(filled(records, column)) == len(records)
+    return is_complete and len({as_text(id_at(record, column)) for record in records}) == len(records)

@@ -11,6 +11,7 @@ from wavelet.jobs.data import labels as label_checks
 from wavelet.jobs.data.examples import DataRequest, Examples, check_form
 from wavelet.jobs.data.image_checks import check_images
 from wavelet.jobs.data.image_files import ImageSource
+from wavelet.jobs.data.image_folders import read_classes
 from wavelet.jobs.data.image_splits import SPLIT_FOLDER, check_split_folders
 from wavelet.jobs.data.image_tree import ImageTree
 from wavelet.jobs.data.names import Columns
@@ -19,7 +20,7 @@ from wavelet.jobs.data.rows import RowSelection
 from wavelet.jobs.data.sources import EVALUATED_DATA
 from wavelet.jobs.data.splits import are_splits
 from wavelet.jobs.data.templates import values_at
-from wavelet.jobs.data.values import Record, warn_of_data
+from wavelet.jobs.data.values import warn_of_data
 
 
 def read_image_folders(trees: Sequence[ImageTree], request: DataRequest) -> Examples:
@@ -72,8 +73,8 @@ def _for_training(splits: Sequence[image_folders.Splits], request: DataRequest) 
     # These options name columns, ignore columns, locate the rows in a JSON file, and divide plain text.
     if request.asked.names() or request.ignored or request.rows_in or request.paragraphs:
         raise ValueError("a folder of images has no columns or paragraphs: leave out the options for those")
-    training = _records([split.training for split in splits])
-    validation = [] if request.held_out else _records([split.validation for split in splits if split.validation])
+    training = read_classes(split.training for split in splits)
+    validation = [] if request.held_out else read_classes(split.validation for split in splits if split.validation)
     # This call only raises if a condition of --drop-rows matches no row in either split.
     request.select(training + validation)
     request = replace(request, must_match=False)
@@ -90,13 +91,9 @@ def _for_training(splits: Sequence[image_folders.Splits], request: DataRequest) 
 
 def _for_evaluation(splits: Sequence[image_folders.Splits], request: DataRequest) -> Examples:
     trees = [split.for_evaluation() for split in splits]
-    examples = _examples(request.select(_records(trees)), request)
+    examples = _examples(request.select(read_classes(trees)), request)
     check_form(examples, request.form)
     return replace(examples, notes=(*(f"Images: {tree.path}" for tree in trees), *examples.notes))
-
-
-def _records(trees: Sequence[ImageTree]) -> list[Record]:
-    return [record for tree in trees for record in image_folders.read_classes(tree)]
 
 
 def _examples(rows: RowSelection, request: DataRequest) -> Examples:

@@ -8,7 +8,7 @@ of its subfolders that have images. ``tree.unwrapped()`` descends through folder
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 from wavelet._utils.text.terminal import quoted
@@ -60,16 +60,19 @@ def splits_of(tree: ImageTree) -> Splits:
     return Splits(parts[training[0]], None if validation is None else parts[validation], others)
 
 
-def read_classes(tree: ImageTree) -> list[Record]:
+def read_classes(trees: Iterable[ImageTree]) -> list[Record]:
     """Return a record with an ``image`` and a ``label`` for each image in the folders of the classes.
 
     Raises:
         ValueError: The images are not in one folder per class.
     """
-    check_layout(tree)
-    labels = {file: name for name, folder in tree.folders.items() for file in folder.images}
-    tree.warn_of_others(labels, "images of a known format in a class")
-    return [(str(file), {"image": str(file), "label": label}) for file, label in labels.items()]
+    records: list[Record] = []
+    for tree in trees:
+        check_layout(tree)
+        labels = {file: name for name, folder in tree.folders.items() for file in folder.images}
+        tree.warn_of_others(labels, "images of a known format in a class")
+        records += [(str(file), {"image": str(file), "label": label}) for file, label in labels.items()]
+    return records
 
 
 def check_layout(tree: ImageTree) -> None:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import glob
 import os
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from itertools import islice, product
 from pathlib import Path
 
@@ -57,7 +57,9 @@ def image_options(records: Sequence[Record], table: Path, *, needs_label: bool) 
 def _best_templates(sample: Sequence[Record], root: Path) -> list[str]:
     if embedded := [name for name, value in sample[0][1].items() if isinstance(value, EmbeddedImage)]:
         return [f"{{{name}}}" for name in embedded]
-    folders = list(islice(_folders_in(root), _MAX_FOLDERS))
+    levels = (glob.iglob("*/" * depth, root_dir=root) for depth in range(1, _MAX_DEPTH + 1))  # noqa: PTH207
+    inner = (folder for level in levels for folder in sorted(islice(level, _MAX_FOLDERS)))
+    folders = [root, *map(root.joinpath, islice(inner, _MAX_FOLDERS))]
     ends = sample[0], sample[-1]  # One of them may lack its image.
     candidates = dict.fromkeys(template for record in ends for template in _templates_for(record, root, folders))
     counts = {template: _num_found(template, sample, root) for template in candidates}
@@ -94,15 +96,3 @@ def _num_found(text: str, sample: Sequence[Record], root: Path) -> int:
 def _exists(folder: Path, name: str) -> bool:
     # Unlike pathlib, this does not raise an error for a text that is too long to be a name.
     return os.path.isfile(os.path.join(folder, name.replace("\\", "/")))  # noqa: PTH113, PTH118
-
-
-def _folders_in(root: Path) -> Iterator[Path]:
-    """Yield `root` and the folders below it, with the nearest first."""
-    yield root
-    queue = [root]
-    for folder in queue:
-        if len(folder.parts) - len(root.parts) < _MAX_DEPTH:
-            with suppress(OSError), os.scandir(folder) as entries:
-                inner = sorted(folder / entry.name for entry in entries if entry.is_dir() and entry.name[0] != ".")
-                queue.extend(inner)
-                yield from inner

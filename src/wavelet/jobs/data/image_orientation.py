@@ -1,6 +1,7 @@
 """Opens an image and turns it upright by its EXIF orientation, whatever state the rest of its metadata is in.
 
-Pillow's ``exif_transpose`` also writes the metadata anew, which fails if any tag has an unusual type.
+Pillow's ``exif_transpose`` also writes the metadata anew, which fails if any tag has an unusual type. So it gets an
+image that has no other metadata.
 """
 
 from __future__ import annotations
@@ -15,15 +16,6 @@ if TYPE_CHECKING:
 _JPEG_START, _EXIF_START = b"\xff\xd8", b"Exif\0\0"
 _MAX_SEGMENT_BYTES = 2**16  # A segment of a JPEG states its length in two bytes.
 _ORIENTATION_TAG = 274
-_TRANSPOSITIONS = {
-    2: "FLIP_LEFT_RIGHT",
-    3: "ROTATE_180",
-    4: "FLIP_TOP_BOTTOM",
-    5: "TRANSPOSE",
-    6: "ROTATE_270",
-    7: "TRANSVERSE",
-    8: "ROTATE_90",
-}
 
 
 def open_despite_exif(contents: bytes, formats: tuple[str, ...]) -> Image:
@@ -43,7 +35,7 @@ def open_despite_exif(contents: bytes, formats: tuple[str, ...]) -> Image:
 
 def decode_upright(image: Image) -> Image:
     """Decode an opened image, and return an upright copy. Unreadable EXIF data gives a UserWarning, as in Pillow."""
-    from PIL.Image import Transpose
+    from PIL.ImageOps import exif_transpose
 
     if image.format == "TIFF":  # Pillow turns it while it loads, and then goes through the other metadata too.
         if not isinstance(image.info.get("xmp"), bytes):
@@ -52,11 +44,15 @@ def decode_upright(image: Image) -> Image:
         for tag in set(exif) - {_ORIENTATION_TAG}:
             del exif[tag]
     image.load()
+    bare = image.copy()
     try:
-        transposition = _TRANSPOSITIONS.get(image.getexif().get(_ORIENTATION_TAG, 1))
+        orientation = image.getexif().get(_ORIENTATION_TAG, 1)
+        bare.info = {}
+        bare.getexif()[_ORIENTATION_TAG] = orientation
+        exif_transpose(bare, in_place=True)
     except MemoryError:
         raise
     except Exception as error:  # Pillow's parser raises errors of many kinds
         warnings.warn(f"The EXIF data cannot be read: {error}", stacklevel=1)
-        transposition = None
-    return image.transpose(Transpose[transposition]) if transposition else image.copy()
+    bare.info = image.info  # which has the transparent colour
+    return bare

@@ -8,9 +8,11 @@ from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 
 from wavelet._utils.text.terminal import quoted
+from wavelet.jobs.data.decoding import DataSize
 from wavelet.jobs.data.image_files import KNOWN_FORMATS
 from wavelet.jobs.data.image_folders import LAYOUT, check_layout, splits_of
 from wavelet.jobs.data.image_offers import image_options
+from wavelet.jobs.data.image_store import ImageStore
 from wavelet.jobs.data.image_tree import ImageTree
 from wavelet.jobs.data.names import HELD_OUT, Columns
 from wavelet.jobs.data.offers import possible_labels
@@ -68,8 +70,7 @@ def offers_of_folders(tree: ImageTree, option: SourceOption) -> Iterator[str]:
     if len(training.folders) > 1:
         inner = tree.unwrapped()
         sources: Sequence[Path] = _patterns(inner) if inner.tables else [inner.path]
-        flags = " ".join(f"{option.flag} {quoted(str(source))}" for source in sources)
-        yield f"`{flags}` to take folders such as {min(training.folders)} as the classes"
+        yield f"`{option.naming(*sources)}` to take folders such as {min(training.folders)} as the classes"
 
 
 def _through_tables(tree: ImageTree, option: SourceOption) -> Iterator[str]:
@@ -80,7 +81,7 @@ def _through_tables(tree: ImageTree, option: SourceOption) -> Iterator[str]:
     for table in [table for table in usable if (table in held_out) == option.is_held_out] or list(usable):
         alike = [other for other in held_out if table not in held_out and usable[other] == usable[table]]
         validation = f" --validation {quoted(str(alike[0]))}" if alike else ""
-        yield f"`{option.flag} {quoted(str(table))}{validation} {usable[table]}`"
+        yield f"`{option.naming(table)}{validation} {usable[table]}`"
 
 
 def _options_for(table: Path) -> str | None:
@@ -88,7 +89,9 @@ def _options_for(table: Path) -> str | None:
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # The table is only tried.
-            records = read_files([table], Wanted(Columns(), (), whole_lines=False).of_images()).records
+            records = read_files(
+                [table], Wanted(Columns(), (), whole_lines=False, size=DataSize(), images=ImageStore())
+            ).records
     except NoHeader as error:
         records = error.records
     except ValueError:

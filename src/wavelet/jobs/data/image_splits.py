@@ -11,8 +11,9 @@ from collections.abc import Sequence
 
 from wavelet.jobs.data.image_tables import are_embedded, listed_paths
 from wavelet.jobs.data.names import HELD_OUT, TRAINING
-from wavelet.jobs.data.rows import RowSelection, dropping
-from wavelet.jobs.data.values import Record, filled, strings_in, warn_of_data
+from wavelet.jobs.data.rows import RowSelection
+from wavelet.jobs.data.splits import refuse_held_out
+from wavelet.jobs.data.values import Record, filled, strings_in
 
 SPLIT_FOLDER = "split_folder"
 
@@ -46,12 +47,6 @@ def check_split_folders(rows: RowSelection, source: str, *, is_chosen: bool) -> 
     """
     splits = list(dict.fromkeys(str(values.get(SPLIT_FOLDER, "")) for _, values in rows.records))
     held_out = [split for split in splits if HELD_OUT.search(split) and not TRAINING.search(split)]
-    if not held_out:
-        return
-    finding = f"it lists images in folders that seem to be for evaluation ({', '.join(held_out)})"
-    ignoring = f"--ignore-column {SPLIT_FOLDER}"
-    if is_chosen or held_out == splits:
-        warn_of_data(f"{source}: {finding}, and they are trained on. `{ignoring}` accepts that.")
-        return
-    remedy = " ".join(dropping(SPLIT_FOLDER, split) for split in held_out)
-    raise ValueError(f"{finding}. Give `{remedy}` to leave them out, or `{ignoring}` to train on all rows")
+    if held_out:
+        finding, warns = "it lists images in folders that seem to be", is_chosen or held_out == splits
+        refuse_held_out(finding, SPLIT_FOLDER, SPLIT_FOLDER, held_out, source=source, warns=warns)

@@ -128,7 +128,7 @@ def check_namesakes(images: Sequence[ImageSource], template: str, table: Path, *
                 finding = f"its images are read from {folder}, but {other} has files of the same names"
                 if stops:
                     for_other = template.replace(folder.name, other.name, 1)
-                    raise ValueError(f'{finding}: give `--image "{for_other}"` or `--image "{template}"`')
+                    raise ValueError(f"{finding}: give `--image {quoted(for_other)}` or `--image {quoted(template)}`")
                 warn_of_data(f"{table}: {finding}. If those are meant, give another --image.")
 
 

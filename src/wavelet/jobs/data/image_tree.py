@@ -13,7 +13,7 @@ from pathlib import Path
 
 from wavelet.jobs.data.image_files import HEIC_SUFFIXES, KNOWN_FORMATS, is_image
 from wavelet.jobs.data.own_outputs import holds_predictions, is_own_output
-from wavelet.jobs.data.sources import is_beside_data, is_pattern, is_table
+from wavelet.jobs.data.sources import files_at, is_beside_data, is_pattern, is_table
 from wavelet.jobs.data.values import warn_of_data
 
 SUBMISSION = re.compile(r"sample[ _-]?submission", re.IGNORECASE)
@@ -35,13 +35,13 @@ class ImageTree:
     def of(cls, source: Path) -> ImageTree:
         """List a folder, a pattern or a single file."""
         if source.is_dir():
-            return cls._without_outputs(source, _files_at(source))
+            return cls._without_outputs(source, files_at(source, _may_hold_data))
         if not is_pattern(source):
             return cls(source.parent, [source])
         root = Path(*takewhile(lambda part: not glob.has_magic(part), source.parts))
         matches = map(Path, glob.glob(str(source), recursive=True))  # noqa: PTH207  # it may be absolute
         visible = (path for path in matches if "__MACOSX" not in path.parts and _may_hold_data(path))
-        return cls._without_outputs(root, sorted({file for path in visible for file in _files_at(path)}))
+        return cls._without_outputs(root, sorted({file for path in visible for file in files_at(path, _may_hold_data)}))
 
     @classmethod
     def _without_outputs(cls, path: Path, files: Sequence[Path]) -> ImageTree:
@@ -97,6 +97,10 @@ class ImageTree:
         for file in filter(holds_predictions, self.own_outputs):
             warn_of_data(f"Left out {file}, which holds the predictions of wavelet predict.")
 
+    def warn_of_images(self) -> None:
+        """Warn of the images in a source from which only texts were read."""
+        self.warn_of_others(set(self.files).difference(self.images), "texts")
+
     def warn_of_others(self, used: Collection[Path], kind: str) -> None:
         """Warn of the files that are not `used`. `kind` describes the used ones in the message."""
         if others := [file for file in self.files if file not in used]:
@@ -109,9 +113,3 @@ def _may_hold_data(path: Path) -> bool:
     """Folders and images are exempt from `is_beside_data`: a class may be named license, and a photo _DSC0001.JPG."""
     is_hidden = path.name.startswith((".", "__MACOSX"))
     return not is_hidden and (is_image(path) or not is_beside_data(path) or path.is_dir())
-
-
-def _files_at(path: Path) -> list[Path]:
-    if not path.is_dir():
-        return [path]
-    return [file for entry in sorted(path.iterdir()) if _may_hold_data(entry) for file in _files_at(entry)]

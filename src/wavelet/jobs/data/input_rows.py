@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from wavelet._utils.text.terminal import quoted
-from wavelet.jobs.data import image_tables, kinds, names
-from wavelet.jobs.data.decoding import read_text
+from wavelet.jobs.data import image_tables, kinds, names, tagged
 from wavelet.jobs.data.examples import DataRequest
 from wavelet.jobs.data.id_columns import Id, choose_id_columns, id_at
 from wavelet.jobs.data.image_files import ImageSource
 from wavelet.jobs.data.image_offers import offer_images
 from wavelet.jobs.data.names import Columns, as_written
 from wavelet.jobs.data.offers import offer_texts
-from wavelet.jobs.data.records import FileContents, read_files
+from wavelet.jobs.data.records import FileContents, read_files, read_whole
 from wavelet.jobs.data.sources import is_table
 from wavelet.jobs.data.tables import NoHeader
 from wavelet.jobs.data.templates import Template, UnknownField
@@ -27,16 +26,14 @@ class InputRow(NamedTuple):
 
     Args:
         name: The path of the input's own file, or its place in a table, such as ``line 3 of test.csv``.
-        id: The value of the column that is written under the heading ``id``, if there is one.
-        other_ids: The heading and the value of each column of ids that keeps its own heading.
+        ids: The value of each column of ids, by its heading in the predictions.
     """
 
     name: str
-    id: Id = None
     text: str | None = None
     pair: str | None = None
     image: ImageSource | None = None
-    other_ids: tuple[tuple[str, Id], ...] = ()
+    ids: Mapping[str, Id] = {}
 
 
 class InputReader:
@@ -46,28 +43,38 @@ class InputReader:
         trained_on: The columns of the training data, which are preferred to other usual names.
         request: The options for reading. They name the columns (``asked``), the templates and the rows to drop, and say
             whether the model takes images.
+        classes: The model's classes, by which a label on a line of text is recognized.
         id_column: The column of ids that the user has named.
 
     Attributes:
         column_notes: For each table that was read, the lines that say which of its columns are used and ignored.
     """
 
-    def __init__(self, request: DataRequest, *, trained_on: Columns, id_column: str | None = None) -> None:
+    def __init__(
+        self, request: DataRequest, *, trained_on: Columns, classes: Collection[str], id_column: str | None
+    ) -> None:
+        self._classes = {name.casefold() for name in classes}
         self._request, self._trained_on, self._id_column = request, trained_on, id_column
         self.column_notes: dict[Path, tuple[str, ...]] = {}
         self._is_text_named = not request.is_input_recorded  # for this data, and not only for training
-        self._wanted = request.wanted()._replace(whole_lines=True, keeps_blank_rows=not request.for_images)
+        self._wanted = request.wanted()._replace(
+            whole_lines=True, keeps_blank_rows=not request.for_images, keeps_ids=True
+        )
         if id_column:
             self._wanted = self._wanted._replace(needed={*self._wanted.needed, names.normalize(id_column)})
         self._needs_pair = bool(trained_on.pair or request.asked.pair)
 
+    def check_size(self, files: Sequence[Path]) -> None:
+        """Raise a ValueError if these files exceed the size limit, together with the earlier ones."""
+        try:
+            self._wanted.size.add_files(files)
+        except ValueError as error:
+            raise ValueError(f"{self._request.source}: {error}.") from error
+
     def read(self, file: Path) -> list[InputRow]:
         """Return the input of each row or line, or raise a ValueError that names the file."""
-        wanted = self._wanted
-        if wanted.is_numbered() and not (is_table(file) or self._is_text_named or self._needs_pair):
-            wanted = wanted._replace(columns=Columns(), template_columns=())  # A comma in a line must not cut it short.
         try:
-            contents = read_files([file], wanted)
+            contents = self._contents_of(file)
             return self._rows(contents, file) if contents.records else []
         except NoHeader as error:
             raise ValueError(f"{file}: {error.problem}. {self._offer(error.records, file)}.") from error
@@ -76,10 +83,21 @@ class InputReader:
 
     def read_whole(self, file: Path) -> InputRow:
         """Return a text file as one input, or raise a ValueError that names it."""
-        try:
-            return InputRow(str(file), text=_cell(("", {"text": read_text(file, is_json=False)}), "text"))
-        except ValueError as error:
-            raise ValueError(f"{file}: {error}.") from error
+        return InputRow(str(file), text=_cell(("", {"text": read_whole(file, str(file), self._wanted)}), "text"))
+
+    def _contents_of(self, file: Path) -> FileContents:
+        """Read a file as the training did, unless it is plain text without labels, whose commas must not cut it."""
+        if is_table(file) or self._is_text_named or self._needs_pair:
+            return read_files([file], self._wanted)
+        is_numbered = self._wanted.is_numbered()
+        contents = read_files([file], self._wanted.of_any_columns() if is_numbered else self._wanted)
+        lines = [line for _, values in contents.records for line in values.values()] if contents.notes else []
+        pattern = tagged.pattern_of_classes(lines, self._classes)
+        if is_numbered and (pattern or _have_tabs(lines)):
+            return read_files([file], self._wanted)
+        if pattern:
+            raise tagged.has_labels(lines, pattern, is_for_predictions=True)
+        return contents
 
     def _rows(self, contents: FileContents, file: Path) -> list[InputRow]:
         selection = self._request.select(contents.records)
@@ -96,7 +114,8 @@ class InputReader:
             self.column_notes[file] = self._notes(columns, in_file, id_columns, unread)
             self._warn_of_guesses(records, file, columns, id_columns, unread)
         inputs = self._images(records, columns, file) if self._request.for_images else _texts(records, columns, file)
-        return [_with_ids(row, record, id_columns) for row, record in zip(inputs, records, strict=True)]
+        ids = ({heading: id_at(record, column) for heading, column in id_columns.items()} for record in records)
+        return [row._replace(ids=of_row) for row, of_row in zip(inputs, ids, strict=True)]
 
     def _images(self, records: Sequence[Record], columns: Columns, file: Path) -> Iterator[InputRow]:
         assert columns.text is not None
@@ -139,7 +158,7 @@ class InputReader:
         if self._needs_pair:
             raise ValueError("the model takes pairs, and this is plain text: give a table with a column for each text")
         (column,) = columns_of(records)
-        if sum("\t" in line.strip() for line in filled(records, column)) > len(records) / 2:
+        if _have_tabs(filled(records, column)):
             message = f"{file}: each whole line is one input, although it has tabs. Save a table as .tsv."
             warn_of_data(message)
         if self._is_text_named and self._request.templates:
@@ -171,11 +190,8 @@ class InputReader:
     def _recognized(self, present: Sequence[str]) -> Columns:
         if self._trained_on.text and set(self._trained_on.names()) <= set(present):
             return self._trained_on
-        pairs = [
-            pair for pair in names.PAIRS if set(pair) <= set(present) and ("text" in pair or "text" not in present)
-        ]
-        if pairs and (self._needs_pair or not self._trained_on.text):
-            return Columns(*pairs[0])
+        if (pair := names.usual_pair(present)) and (self._needs_pair or not self._trained_on.text):
+            return Columns(*pair)
         texts = ["text"] if "text" in present else [name for name in present if name in names.TEXT_COLUMNS]
         return Columns(texts[0]) if len(texts) == 1 else Columns()
 
@@ -188,14 +204,13 @@ class InputReader:
         return offer
 
 
+def _have_tabs(lines: Sequence[str]) -> bool:
+    return sum("\t" in line.strip() for line in lines) > len(lines) / 2
+
+
 def _texts(records: Sequence[Record], columns: Columns, file: Path) -> Iterator[InputRow]:
     for record in records:
         yield InputRow(f"{record[0]} of {file}", text=_cell(record, columns.text), pair=_cell(record, columns.pair))
-
-
-def _with_ids(row: InputRow, record: Record, id_columns: Mapping[str, str]) -> InputRow:
-    ids = {heading: id_at(record, column) for heading, column in id_columns.items()}
-    return row._replace(id=ids.pop("id", None), other_ids=tuple(ids.items())) if ids else row
 
 
 def _unread(in_file: Sequence[str], used: Sequence[str], templates: Sequence[Template]) -> list[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any
 
@@ -10,8 +11,9 @@ from wavelet.jobs.data.values import as_number
 
 _MAX_CLASS_LENGTH = 40  # characters: enough for a few words, and little for a sentence
 _WORDS_OF_PROSE = 3  # on average; names and classes have fewer
-_SEPARATOR = re.compile(r"\s*[,;|]\s*")
-_PYTHON_LIST = re.compile(r"\[.*,.*\]")  # as a table writes a list
+_SEPARATOR = re.compile(r"\s*[,;|#\n]\s*")
+_WRITTEN_LIST = re.compile(r"""\[.*(,|['"\d.]\s+['"\d]).*\]|\{.*[,:].*\}|c?\(['"].*,.*['"]\)""", re.DOTALL)
+"""Matches a cell with a list or an object of JSON, Python, NumPy, SQL or R."""
 _CALENDAR_WORD = re.compile(
     r"(mon|tues?|wed(nes)?|thu(rs)?|fri|sat(ur)?|sun)(day)?|jan(uary)?|feb(ruary)?|mar(ch)?|apr(il)?|may|june?|july?"
     r"|aug(ust)?|sep(t|tember)?|oct(ober)?|(nov|dec)(ember)?|[ap]m?|m|t|z|utc|at|of|on|st|nd|rd|th|(?-i:[A-Z]{2,3}T)",
@@ -72,12 +74,16 @@ def are_classes(values: Sequence[Any]) -> bool:
 def list_of_classes(labels: Sequence[str]) -> str | None:
     """Return the first label that seems to list several classes, or None.
 
-    "Food, drink" counts as a list only if "Food" and "drink" also occur as labels.
+    "Food, drink" counts as a list only if both parts occur in other labels too, and one of them in another position.
     """
     parts = {label: _SEPARATOR.split(label) for label in dict.fromkeys(labels)}
     are_numbers = all(part.isdecimal() for items in parts.values() for part in items)
+    positions = defaultdict(list)
+    for items in parts.values():
+        for index, item in enumerate(items):
+            positions[item].append(index)
     for label, items in parts.items():
-        is_list = len(items) > 1 and (are_numbers or all(item in parts for item in items))
-        if is_list or _PYTHON_LIST.fullmatch(label):
+        recur = all(len(positions[item]) > 1 for item in items) and any(len({*positions[item]}) > 1 for item in items)
+        if (len(items) > 1 and (are_numbers or recur)) or _WRITTEN_LIST.fullmatch(label):
             return label
     return None

@@ -50,18 +50,20 @@ def read_classes(
 ) -> tuple[list[str], tuple[str, ...]]:
     """Return the class of each record, and the names of the class ids if the labels are such.
 
-    ``stored`` are the names that the files store for their class ids. In data for evaluation, a name that differs
-    from exactly one of the model's classes only in letter case gets the spelling of that class.
+    ``stored`` are the names that the files store for their class ids. Other labels that differ only in letter case
+    are one class. It has their most frequent spelling or, in data for evaluation, that of the model.
 
     Raises:
         ValueError: A label is not an allowed class, or has two spellings.
     """
     labels, classes = strings_in(records, column), request.like.classes if request.like else ()
     names = _class_names(labels, stored, request.like)
+    if not (names or request.like):
+        classes = _usual_spellings(records, labels, request.source)
     if are_usable_names(respelled := _spelled_as(classes, names)):
         names = respelled
     labels = name_classes(records, labels, names) if names else _spelled_as(classes, labels)
-    _check_spellings(records, labels, column, request)
+    _check_spellings(records, labels, column, request, names)
     return labels, tuple(names)
 
 
@@ -123,13 +125,25 @@ def _class_names(labels: Sequence[str], stored: Sequence[str], like: Examples | 
     return stored or (like.class_names if all(label.isdecimal() for label in labels) else ())
 
 
+def _usual_spellings(records: Sequence[Record], labels: Sequence[str], source: str) -> list[str]:
+    """Return each class in its most frequent letter case, and warn if it has others."""
+    usual: dict[str, str] = {}
+    others = [label for label, _ in Counter(labels).most_common() if usual.setdefault(label.casefold(), label) != label]
+    if others:
+        finding = f"{_place_of(others[0], records, labels)} has {others[0]!r} for {usual[others[0].casefold()]!r}"
+        warn_of_data(f"{source}: labels that differ only in letter case are one class, and {finding}.")
+    return list(usual.values())
+
+
 def _spelled_as(classes: Collection[str], labels: Sequence[str]) -> list[str]:
     counts = Counter(name.casefold() for name in classes)
     spellings = {name.casefold(): name for name in classes if counts[name.casefold()] == 1}
     return [spellings.get(label.casefold(), label) for label in labels]
 
 
-def _check_spellings(records: Sequence[Record], labels: Sequence[str], column: str, request: DataRequest) -> None:
+def _check_spellings(
+    records: Sequence[Record], labels: Sequence[str], column: str, request: DataRequest, names: Collection[str]
+) -> None:
     """Reject a label with two spellings, or that is not allowed. If any is allowed, warn of labels that occur once."""
     counts, classes, source = Counter(labels), request.classes, request.source
     unknown = "not in the model's classes" if request.option == EVALUATED_DATA else "not in the training data"
@@ -137,7 +151,7 @@ def _check_spellings(records: Sequence[Record], labels: Sequence[str], column: s
     for label in counts:
         key = " ".join(unicodedata.normalize("NFKC", label).casefold().split())
         first = spellings.setdefault(re.sub(r"\.0*$", "", key), label)
-        if classes is not None and label in classes:  # A model may have both Cardigan and cardigan.
+        if label in (names if classes is None else classes):  # A model may have both Cardigan and cardigan.
             continue
         if first != label:
             problem = f"and an earlier one {first!r}: use one spelling"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import lru_cache
 from typing import Any, NamedTuple
 
@@ -131,6 +131,17 @@ def column_name(cell: str) -> str:
 def as_written(name: str) -> str:
     """Return a column's name as its file spells it. An f-string does this by itself, but ``join`` does not."""
     return name.written if isinstance(name, _ColumnName) else name
+
+
+def usual_pair(present: Collection[str]) -> tuple[str, str] | None:
+    """Return the two columns whose names mark them as a pair of texts. A column ``text`` is always one of them."""
+    pairs = (pair for pair in PAIRS if set(pair) <= set(present))
+    return next((pair for pair in pairs if "text" in pair or "text" not in present), None)
+
+
+def ignoring(*columns: str) -> str:
+    """Return the options that ignore these columns."""
+    return " ".join(f"--ignore-column {quoted(as_written(name))}" for name in columns)
 
 
 def column_names(cells: Sequence[str], place: str) -> list[str]:

@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from wavelet.jobs.data import forms, kinds, names
+from wavelet.jobs.data import kinds, names
 from wavelet.jobs.data.names import (
     PLACEHOLDER,
     Columns,
@@ -39,13 +39,11 @@ def show_and_offer(records: Sequence[Record], task: str | None, option: str = ""
 
     ``task`` is the task that the offers must suit, such as ``"lm"``, or None if the user has not named a task.
     """
-    usable = _usable_fields(records)
-    offers = _offers(usable, task)
+    offers = _offers(_usable_fields(records), task)
     remedy = ", or ".join(f"`{f'{option} {flags}'.strip()}` to {purpose}" for flags, purpose in offers)
     if f"{{{PLACEHOLDER}}}" in remedy:
         remedy += f". Write a field in place of each {PLACEHOLDER}"
-    hint = "" if task in ("lm", "regression") else _hint_at_lists(usable)
-    return f"{show_fields(records)}\n{hint}Choose the fields with templates, such as {remedy}"
+    return f"{show_fields(records)}\nChoose the fields with templates, such as {remedy}"
 
 
 def offer_texts(records: Sequence[Record], *, needs_pair: bool) -> str:
@@ -89,7 +87,7 @@ def only(candidates: Sequence[str], usual_names: Sequence[str] = ()) -> str:
 
 def _offers(fields: _Fields, task: str | None) -> Iterator[tuple[str, str]]:
     """The options and the purpose of each way to train."""
-    lists = [] if task == "regression" else list(_lists_of_classes(fields))
+    lists = [] if task == "regression" else [path for path in fields if _lists_classes(fields[path])]
     scores = [path for path, values in fields.items() if path not in lists and kinds.are_scores(values)]
     classes = [path for path in fields if path in lists or (path not in scores and _could_be_label(path, fields[path]))]
     texts = [path for path, values in fields.items() if path not in classes and kinds.are_texts(values)]
@@ -147,17 +145,8 @@ def _prompt(texts: Sequence[str]) -> str:
     return only(texts)
 
 
-def _lists_of_classes(fields: _Fields) -> dict[str, str]:
-    """Return the fields whose values seem to list several classes, each with one such value."""
-    short = {path: list(map(str, values)) for path, values in fields.items() if kinds.are_short(values)}
-    return {path: label for path, labels in short.items() if (label := kinds.list_of_classes(labels))}
-
-
-def _hint_at_lists(fields: _Fields) -> str:
-    for path, label in _lists_of_classes(fields).items():
-        doubt = "" if as_number(label) is None else ", unless that is a decimal comma"
-        return f"{{{path}}} seems to list several labels, as in {label!r}{doubt}. {forms.MULTI_LABEL}. "
-    return ""
+def _lists_classes(values: Sequence[Any]) -> bool:
+    return kinds.are_short(values) and kinds.list_of_classes(list(map(str, values))) is not None
 
 
 def _usable_fields(records: Sequence[Record]) -> _Fields:

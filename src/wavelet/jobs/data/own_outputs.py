@@ -5,14 +5,13 @@ Predictions and results are recognized by their contents, since users choose the
 
 from __future__ import annotations
 
-import codecs
-import gzip
 import os
 import re
-import zlib
 from pathlib import Path
 
-from wavelet.jobs.data.decoding import MAX_LINE_BYTES
+import webencodings
+
+from wavelet.jobs.data.decoding import MAX_EXAMPLE_BYTES, opened
 from wavelet.jobs.data.image_files import is_image
 
 _HEAD_BYTES = 4096
@@ -73,9 +72,8 @@ def _head_of(path: Path) -> str:
     if is_image(path) or not os.path.isfile(path):  # noqa: PTH113  # that of Path raises for names that are too long
         return ""
     try:
-        with gzip.open(path) if path.suffix.lower() == ".gz" else path.open("rb") as file:
-            head = file.read(_HEAD_BYTES) + file.readline(MAX_LINE_BYTES)
-    except (OSError, EOFError, zlib.error):
+        with opened(path) as file:
+            head = file.read(_HEAD_BYTES) + file.readline(MAX_EXAMPLE_BYTES)
+    except (OSError, ValueError):
         return ""
-    is_utf16 = head.startswith(codecs.BOM_UTF16_LE)  # as PowerShell redirects standard output
-    return head.decode("utf-16" if is_utf16 else "utf-8-sig", "replace")
+    return str(webencodings.decode(head, webencodings.UTF8)[0])  # PowerShell redirects standard output as UTF-16

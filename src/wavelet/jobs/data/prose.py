@@ -9,7 +9,6 @@ import re
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 
-from wavelet.jobs.data import decoding
 from wavelet.jobs.data.values import Record
 
 BY_LINES = "Each line is one example. For longer ones, put a line <|endoftext|> between them."
@@ -17,31 +16,17 @@ BY_PARAGRAPHS = "Each paragraph is one example."
 BY_MARKERS = "Each text between end-of-text markers is one example."
 
 _BY_LINES_OF_PARAGRAPHS = "Each line is one example. To take the texts between blank lines, give `--paragraphs`."
-_BLANK_LINES = re.compile(r"(?<=\n)\s*\n")
+BLANK_LINES = re.compile(r"(?<=\n)\s*\n")
 _END_TOKEN = r"<\|end_?of_?text\|>"
-_MARKER = re.compile(rf"^ *(?:</s>|<eo[sd]>|\[eos\]) *$|^ *{_END_TOKEN}|{_END_TOKEN} *$", re.IGNORECASE | re.MULTILINE)
+MARKER = re.compile(rf"^ *(?:</s>|<eo[sd]>|\[eos\]) *$|^ *{_END_TOKEN}|{_END_TOKEN} *$", re.IGNORECASE | re.MULTILINE)
 """Matches an end-of-text marker at the edge of a line. In the middle of a line, a text may only be mentioning it."""
 
 
 def has_markers(lines: Sequence[str]) -> bool:
     """Whether end-of-text markers divide the text, other than with one marker on every line or only at the end."""
-    num_marked = sum(bool(_MARKER.search(line)) for line in lines if "<" in line or "[" in line)
-    is_only_at_end = num_marked == 1 and bool(_MARKER.search(next(filter(str.strip, reversed(lines)))))
+    num_marked = sum(bool(MARKER.search(line)) for line in lines if "<" in line or "[" in line)
+    is_only_at_end = num_marked == 1 and bool(MARKER.search(next(filter(str.strip, reversed(lines)))))
     return 0 < num_marked < sum(not line.isspace() for line in lines) and not is_only_at_end
-
-
-def marked_texts(text: str, column: str) -> Iterator[Record]:
-    """Return the texts between the markers.
-
-    Raises:
-        ValueError: A text exceeds the size limit of an example.
-    """
-    return _texts_between(_MARKER, text, column)
-
-
-def paragraphs(text: str, column: str) -> Iterator[Record]:
-    """Return the texts between blank lines. A text beyond the size limit of an example raises a ValueError."""
-    return _texts_between(_BLANK_LINES, text, column)
 
 
 def note_on_lines(lines: Sequence[str]) -> str:
@@ -50,12 +35,11 @@ def note_on_lines(lines: Sequence[str]) -> str:
     return _BY_LINES_OF_PARAGRAPHS if sum(length > 1 for length in runs) > 1 else BY_LINES
 
 
-def _texts_between(divider: re.Pattern[str], text: str, column: str) -> Iterator[Record]:
+def texts_between(divider: re.Pattern[str], text: str, column: str) -> Iterator[Record]:
+    """Return the texts between each `MARKER`, or between `BLANK_LINES`."""
     line, start = 1, 0
     for end, next_start in [*(match.span() for match in divider.finditer(text)), (len(text), len(text))]:
         part, place = text[start:end], f"the text from line {line}"
-        if len(part) > decoding.MAX_LINE_BYTES:
-            raise decoding.too_long(place)
         if part.strip():
             yield place, {column: "\n".join(map(str.rstrip, part.split("\n")))}
         line += text.count("\n", start, next_start)

@@ -12,14 +12,13 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from wavelet.jobs.data import decoding, forms, prose
-from wavelet.jobs.data.arrow import ColumnarReader
-from wavelet.jobs.data.names import PROMPT_COLUMNS, TEXT_COLUMNS, Columns, as_written, column_names
+from wavelet.jobs.data.arrow import read_columnar
+from wavelet.jobs.data.names import PROMPT_COLUMNS, TEXT_COLUMNS, as_written, column_names
 from wavelet.jobs.data.sources import SUFFIXES, is_table, suffix_of
 from wavelet.jobs.data.tables import NoHeader, Wanted, table_records
-from wavelet.jobs.data.values import Record, columns_of, is_messages, spread, warn_of_data
+from wavelet.jobs.data.values import Record, WrittenNumber, columns_of, is_messages, size_of, spread, warn_of_data
 from wavelet.jobs.data.wrapped import unwrap
 
-_COLUMNAR = (".parquet", ".arrow")
 _SPACE = re.compile(r"\s*")
 _INDENTED = re.compile(r"\{ *\n")
 """Matches the start of a pretty-printed JSON object, for which the parser's line number locates an error.
@@ -57,22 +56,16 @@ def read_files(files: Sequence[Path], wanted: Wanted) -> FileContents:
         ValueError: A file is malformed, or a limit is exceeded.
         OSError: A file cannot be read.
     """
-    sizes = [(suffix_of(file), file.stat().st_size) for file in files]
-    if sum(size for suffix, size in sizes if suffix not in _COLUMNAR) > decoding.MAX_FILE_BYTES:
-        raise decoding.too_large()
+    wanted.size.add_files(files)
     contents = FileContents([], {}, {}, set())
     folder = os.path.commonpath([file.absolute().parent for file in files])
-    columnar = ColumnarReader(wanted)
     lines_by_file = {}
     for file in files:
         name = file.absolute().relative_to(folder) if len(files) > 1 else None
         try:
-            records, class_names = _read_file(file, wanted, columnar, contents.notes)
-            if records and wanted.rows_in:
-                records = unwrap(records, wanted.rows_in)
-                _check_lengths(records)
+            records, class_names = _read_file(file, wanted, contents.notes)
         except NoHeader as error:
-            raise (error.in_file(str(name)) if name else error) from None
+            raise NoHeader(f"{name}: {error.problem}" if name else error.problem, error.records, error.remedy) from None
         except ValueError as error:
             raise ValueError(f"{name}: {error}" if name else str(error)) from error
         if name:
@@ -91,43 +84,53 @@ def read_files(files: Sequence[Path], wanted: Wanted) -> FileContents:
     return contents
 
 
-def _read_file(
-    path: Path, wanted: Wanted, columnar: ColumnarReader, notes: set[str]
-) -> tuple[list[Record], dict[str, list[str]]]:
-    suffix = suffix_of(path)
+def _read_file(path: Path, wanted: Wanted, notes: set[str]) -> tuple[list[Record], dict[str, list[str]]]:
+    suffix, class_names = suffix_of(path), dict[str, list[str]]()
     if wanted.paragraphs and is_table(path):
         raise ValueError("--paragraphs divides plain text, and this is a table: leave it out")
-    if path.suffix.lower() in _COLUMNAR:
-        return columnar.read(path)
-    if suffix not in SUFFIXES or suffix in _COLUMNAR:
+    if path.suffix.lower() in decoding.COLUMNAR:
+        records, class_names = read_columnar(path, wanted)
+    elif suffix in SUFFIXES and suffix not in decoding.COLUMNAR:
+        records = list(_text_records(decoding.read_text(path, wanted.encoding), suffix, wanted, notes))
+    else:
         raise ValueError("its format is not known: save it as .csv, .tsv, .jsonl, .json, .parquet or .txt")
-    text = decoding.read_text(path, is_json="json" in suffix, wraps_rows=bool(wanted.rows_in))
+    if records and wanted.rows_in:
+        records = unwrap(records, wanted.rows_in)
+    _check_lengths(records, wanted)
+    return records, class_names
+
+
+def _text_records(text: str, suffix: str, wanted: Wanted, notes: set[str]) -> Iterable[Record]:
+    column = wanted.columns.text or "text"
     if not text or text.isspace():
-        return [], {}
+        return []
     if wanted.paragraphs:
         notes.add(prose.BY_PARAGRAPHS)
-        return list(prose.paragraphs(text, wanted.columns.text or "text")), {}
+        return prose.texts_between(prose.BLANK_LINES, text, column)
     lines = [] if "json" in suffix else list(io.StringIO(text.rstrip("\n") if wanted.keeps_blank_rows else text))
     if "json" in suffix or (suffix == ".txt" and _is_json(text, lines)):
-        records = list(_json_records(text, wraps_rows=bool(wanted.rows_in)))
-        return records if wanted.rows_in else _rows_of_frame(records), {}
+        records = list(_json_records(text, WrittenNumber if wanted.keeps_ids else float))
+        return records if wanted.rows_in else _rows_of_frame(records)
+    is_plain = suffix in (".txt", ".md")
+    for number, line in enumerate(lines if is_plain else (), 1):
+        if len(line.rstrip()) > decoding.MAX_EXAMPLE_BYTES:  # searching it for labels would take minutes
+            raise decoding.too_long(f"line {number}")
     if suffix == ".txt" and _is_fasttext(lines):
-        return list(_fasttext_records(lines)), {}
-    is_marked = suffix in (".txt", ".md") and prose.has_markers(lines)
+        return _fasttext_records(lines)
+    is_marked = is_plain and prose.has_markers(lines)
     rows = table_records(lines, suffix, wanted._replace(whole_lines=wanted.whole_lines or is_marked))
-    if rows is None:
-        column = wanted.columns.text or "text"
-        if is_marked:
-            rows = prose.marked_texts(text, column)
-        else:
-            rows = prose.single_lines(lines, column, keeps_blank=wanted.keeps_blank_rows)
-        notes.add(prose.BY_MARKERS if is_marked else prose.note_on_lines(lines))
-    return list(rows), {}
+    if rows is not None:
+        return rows
+    notes.add(prose.BY_MARKERS if is_marked else prose.note_on_lines(lines))
+    if is_marked:
+        return prose.texts_between(prose.MARKER, text, column)
+    return prose.single_lines(lines, column, keeps_blank=wanted.keeps_blank_rows)
 
 
-def _check_lengths(rows: Sequence[Record]) -> None:
-    for place, values in rows:
-        if any(isinstance(value, str) and len(value) > decoding.MAX_LINE_BYTES for value in values.values()):
+def _check_lengths(records: Iterable[Record], wanted: Wanted) -> None:
+    """Refuse an example beyond the size limit. Only the columns that could become part of it count."""
+    for place, values in records:
+        if sum(size_of(values[name]) for name in values if name in wanted.needed) > decoding.MAX_EXAMPLE_BYTES:
             raise decoding.too_long(place)
 
 
@@ -198,14 +201,14 @@ def _fasttext_records(lines: Sequence[str]) -> Iterator[Record]:
             yield f"line {number}", {"text": _FASTTEXT_LABEL.sub("", line), "label": labels[0] if labels else None}
 
 
-def _json_records(text: str, *, wraps_rows: bool) -> Iterator[Record]:
+def _json_records(text: str, parse_float: type[float]) -> Iterator[Record]:
     """The objects of an array, or objects that follow one another as in JSON Lines."""
 
     def skip(index: int) -> int:
         space = _SPACE.match(text, index)
         return space.end() if space else index
 
-    decoder, index = json.JSONDecoder(), skip(0)
+    decoder, index = json.JSONDecoder(parse_float=parse_float), skip(0)
     is_array = text[index] == "["
     index = skip(index + is_array)
     line, counted, number = 1, 0, 0
@@ -219,8 +222,6 @@ def _json_records(text: str, *, wraps_rows: bool) -> Iterator[Record]:
             if isinstance(error, json.JSONDecodeError) and _INDENTED.match(text, index):
                 place, remedy = f"line {error.lineno}", "correct it, or the line before it"
             raise ValueError(f"{place} is not JSON ({getattr(error, 'msg', error)}): {remedy}") from error
-        if end - index > decoding.MAX_LINE_BYTES and not wraps_rows:
-            raise decoding.too_long(place, may_wrap_rows=number == 1 and not is_array)
         if not isinstance(value, dict):
             raise ValueError(f"{place} is not a JSON object: {remedy}")
         yield _record(place, value)
@@ -242,12 +243,18 @@ def read_class_folders(files: Sequence[Path], wanted: Wanted, task: str | None) 
     Raises:
         ValueError: No option says whether the folders are classes, or only divide a corpus.
     """
+    wanted.size.add_files(files)
     root = Path(os.path.commonpath([file.absolute().parent for file in files]))
     labels = {file: file.absolute().parent.name for file in files if file.absolute().parent != root}
     classes = list(dict.fromkeys(labels.values()))
     has_layout = len(classes) > 1 and len(labels) > len(files) / 2 and all(suffix_of(file) == ".txt" for file in files)
     names_columns = any(group[0] not in ("text", "label") for group in wanted.groups())
-    if not has_layout or names_columns or task not in (None, "classification") or not _is_prose(next(iter(labels))):
+    if (
+        not has_layout
+        or names_columns
+        or task not in (None, "classification")
+        or not _is_prose(next(iter(labels)), wanted)
+    ):
         return None
     if task is None and not wanted.columns.label:
         raise ValueError(
@@ -256,19 +263,25 @@ def read_class_folders(files: Sequence[Path], wanted: Wanted, task: str | None) 
         )
     if beside := [file.name for file in files if file not in labels]:
         warn_of_data(f"{root}: left out {len(beside)} files beside the classes' folders, first {beside[0]}.")
-    if sum(file.stat().st_size for file in labels) > decoding.MAX_FILE_BYTES:
-        raise decoding.too_large()
-    return FileContents([_example(file, label, root) for file, label in labels.items()], {}, {}, set())
+    return FileContents([_example(file, label, root, wanted) for file, label in labels.items()], {}, {}, set())
 
 
-def _is_prose(file: Path) -> bool:
-    """Whether a file has neither a header nor labels of its own."""
-    return columns_of(read_files([file], Wanted(Columns(), (), whole_lines=True)).records) in (["text"], [])
-
-
-def _example(file: Path, label: str, root: Path) -> Record:
-    place = str(file.absolute().relative_to(root))
+def read_whole(file: Path, place: str, wanted: Wanted) -> str:
+    """Return a text file as one example, or raise a ValueError that begins with ``place``."""
     try:
-        return place, {"text": decoding.read_text(file, is_json=False), "label": label}
+        text = decoding.read_text(file, wanted.encoding)
     except ValueError as error:
         raise ValueError(f"{place}: {error}") from error
+    if size_of(text) > decoding.MAX_EXAMPLE_BYTES:
+        raise decoding.too_long(place)
+    return text
+
+
+def _is_prose(file: Path, wanted: Wanted) -> bool:
+    """Whether a file has neither a header nor labels of its own."""
+    return columns_of(read_files([file], wanted.of_any_columns()._replace(whole_lines=True)).records) in (["text"], [])
+
+
+def _example(file: Path, label: str, root: Path, wanted: Wanted) -> Record:
+    place = str(file.absolute().relative_to(root))
+    return place, {"text": read_whole(file, place, wanted), "label": label}

@@ -6,7 +6,7 @@ import glob
 import json
 import os
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -35,6 +35,10 @@ class SourceOption(NamedTuple):
     def other_data(self) -> str:
         """What messages call the files whose names do not mark them as held out."""
         return "other data" if self == EVALUATED_DATA else "training data"
+
+    def naming(self, *paths: Path | str) -> str:
+        """Return the options that name these sources."""
+        return " ".join(f"{self.flag} {quoted(str(path))}" for path in paths)
 
 
 TRAINING_DATA = SourceOption("--data", is_held_out=False)
@@ -94,7 +98,7 @@ def validation_split(source: Path) -> ValidationSplit:
         return ValidationSplit(source)
     if splits := _for_validation(_listed(source / "dataset_dict.json", "splits")):
         return ValidationSplit(source / splits[0] if len(splits) == 1 else source)
-    names = [str(file.relative_to(source)) for file in _walk(source) if suffix_of(file) in SUFFIXES]
+    names = [str(file.relative_to(source)) for file in files_at(source, _may_be_data) if suffix_of(file) in SUFFIXES]
     chosen = set(_for_validation(names))
     others = [name for name in names if name not in chosen]
     has_splits = chosen and any(TRAINING.search(name.lower()) or HELD_OUT.search(name.lower()) for name in others)
@@ -104,15 +108,6 @@ def validation_split(source: Path) -> ValidationSplit:
 def _for_validation(names: Sequence[str]) -> list[str]:
     held_out = [name for name in names if HELD_OUT.search(name.lower()) and not TRAINING.search(name.lower())]
     return [name for name in held_out if "test" not in name.lower()] or held_out
-
-
-def warn_of_unread_images(sources: Sequence[Path]) -> None:
-    """Warn of the images in source folders from which only texts were read."""
-    for folder in filter(Path.is_dir, sources):
-        files = _walk(folder)
-        if images := list(filter(is_image, files)):
-            count = f"{len(images)} of {len(files)} files"
-            warn_of_data(f"{folder}: left out {count}, which are images, first {images[0].name}.")
 
 
 def _in_source(source: Path, option: SourceOption, held_out: Collection[Path]) -> list[Path]:
@@ -132,7 +127,7 @@ def _matching(pattern: Path, option: SourceOption, held_out: Collection[Path]) -
     for path in sorted(map(Path, glob.glob(str(pattern), recursive=True))):  # noqa: PTH207  # it may be absolute
         if path.is_dir() and "**" not in pattern.parts:  # "**" already matches the folder's files
             files += _in_folder(path, option, held_out)
-        elif path.is_file() and not (is_beside_data(path) or is_own_output(path) or path.resolve() in held_out):
+        elif path.is_file() and _may_be_data(path) and path.resolve() not in held_out:
             files.append(path)
     return files
 
@@ -143,7 +138,7 @@ def _in_folder(folder: Path, option: SourceOption, held_out: Collection[Path]) -
     if shards := _listed(folder / "state.json", "_data_files"):  # the other Arrow files there are caches
         return [folder / shard["filename"] for shard in shards]
 
-    found = [file for file in _walk(folder) if not is_image(file)]  # images are read only if a table lists them
+    found = files_at(folder, lambda path: _may_be_data(path) and not is_image(path))  # a table may list those
     files = _of_known_formats(folder, [file for file in found if file.resolve() not in held_out])
     _check_one_split(folder, files, option)
     _check_one_format(folder, files, option)
@@ -159,12 +154,15 @@ def _of_known_formats(source: Path, files: Sequence[Path]) -> list[Path]:
     return known
 
 
-def _walk(folder: Path) -> list[Path]:
-    files = []
-    for path in sorted(folder.iterdir()):
-        if not (is_beside_data(path) or is_own_output(path)):
-            files += _walk(path) if path.is_dir() else [path]
-    return files
+def files_at(path: Path, is_wanted: Callable[[Path], bool]) -> list[Path]:
+    """Return a file, or the files below a folder in order. It passes over each file or folder that is not wanted."""
+    if not path.is_dir():
+        return [path]
+    return [file for entry in sorted(path.iterdir()) if is_wanted(entry) for file in files_at(entry, is_wanted)]
+
+
+def _may_be_data(path: Path) -> bool:
+    return not (is_beside_data(path) or is_own_output(path))
 
 
 def _listed(file: Path, key: str) -> list[Any]:
@@ -179,7 +177,7 @@ def _only_split(folder: Path, splits: Sequence[str], option: SourceOption) -> Pa
     if len(splits) == 1:
         return folder / splits[0]
     suited = (split for split in splits if bool(HELD_OUT.search(split)) == option.is_held_out)
-    remedy = _flags(option, [folder / next(suited, splits[0])])
+    remedy = option.naming(folder / next(suited, splits[0]))
     raise ValueError(f"{folder}: it has the splits {', '.join(splits)}. Name one in its place, as in `{remedy}`.")
 
 
@@ -195,7 +193,7 @@ def _check_one_split(folder: Path, files: Sequence[Path], option: SourceOption) 
         raise ValueError(
             f"{folder}: it has both {option.other_data} and files such as {held_out[0].relative_to(folder)}, which "
             f"seem to be for evaluation. In place of the folder, give `{remedy}` for one kind, or "
-            f"`{_flags(option, [Path(glob.escape(str(folder)), '**', '*')])}` for all files."
+            f"`{option.naming(Path(glob.escape(str(folder)), '**', '*'))}` for all files."
         )
 
 
@@ -226,9 +224,5 @@ def _selecting(files: Sequence[Path], option: SourceOption) -> str:
     start, end = os.path.commonprefix(names), files[0].suffix  # noqa: RUF071  # a part of a name is wanted
     pattern = f"{glob.escape(start)}*{glob.escape(end)}"
     if len(files) > 1 and sorted(glob.glob(pattern)) == sorted(names):  # noqa: PTH207
-        return _flags(option, [pattern])
-    return _flags(option, names)
-
-
-def _flags(option: SourceOption, paths: Sequence[Path | str]) -> str:
-    return " ".join(f"{option.flag} {quoted(str(path))}" for path in paths)
+        return option.naming(pattern)
+    return option.naming(*names)

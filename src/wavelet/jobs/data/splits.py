@@ -6,9 +6,8 @@ import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any
 
-from wavelet._utils.text.terminal import quoted
 from wavelet.jobs.data.kinds import are_short
-from wavelet.jobs.data.names import HELD_OUT, PLACEHOLDER, TRAINING, as_written, normalize
+from wavelet.jobs.data.names import HELD_OUT, PLACEHOLDER, TRAINING, ignoring, normalize
 from wavelet.jobs.data.rows import RowSelection, dropping
 from wavelet.jobs.data.templates import values_at
 from wavelet.jobs.data.values import is_blank, spelling, spread, warn_of_data
@@ -33,7 +32,7 @@ def check_splits(rows: RowSelection, columns: Sequence[str], source: str) -> Non
     sample = [values for _, values in spread(rows.records)]
     for column in columns:
         for path in dict.fromkeys(path for values in sample for path in _paths(column, values.get(column))):
-            _check_field(rows, path, f"--ignore-column {quoted(as_written(column))}", source)
+            _check_field(rows, path, column, source)
 
 
 def are_splits(name: str, values: Iterable[Any]) -> bool:
@@ -49,21 +48,26 @@ def _paths(path: str, value: Any) -> Iterator[str]:
         yield path
 
 
-def _check_field(rows: RowSelection, path: str, ignoring: str, source: str) -> None:
+def refuse_held_out(finding: str, path: str, column: str, held_out: Sequence[str], *, source: str, warns: bool) -> None:
+    """Raise a ValueError, or only warn, since the field ``path`` of ``column`` has the values ``held_out``."""
+    finding += f" for evaluation ({', '.join(held_out)})"
+    if not warns:
+        remedy = " ".join(dropping(path, split) for split in held_out)
+        raise ValueError(f"{finding}. Give `{remedy}` to leave them out, or `{ignoring(column)}` to train on all rows")
+    warn_of_data(f"{source}: {finding}, and they are trained on. `{ignoring(column)}` accepts that.")
+
+
+def _check_field(rows: RowSelection, path: str, column: str, source: str) -> None:
     name, splits = normalize(path), _few_spellings(values_at(rows.records, path))
     held_out, is_chosen = _held_out(name, splits), name in rows.filtered
     if held_out:
-        finding = f"the column {path} marks rows as held out for evaluation ({', '.join(held_out)})"
-        if is_chosen or held_out == splits:
-            warn_of_data(f"{source}: {finding}, and they are trained on. `{ignoring}` accepts that.")
-            return
-        remedy = " ".join(dropping(path, split) for split in held_out)
-        raise ValueError(f"{finding}. Give `{remedy}` to leave them out, or `{ignoring}` to train on all rows")
-    if _SPLIT_NAME.fullmatch(name) and len(splits) > 1 and not is_chosen and not all(map(TRAINING.search, splits)):
+        finding = f"the column {path} marks rows as held out"
+        refuse_held_out(finding, path, column, held_out, source=source, warns=is_chosen or held_out == splits)
+    elif _SPLIT_NAME.fullmatch(name) and len(splits) > 1 and not is_chosen and not all(map(TRAINING.search, splits)):
         raise ValueError(
             f"the column {path} divides the rows into {', '.join(map(repr, splits))}. Give "
             f"`{dropping(path, PLACEHOLDER)}` with each value that marks test rows, "
-            f"or `{ignoring}` to train on all rows"
+            f"or `{ignoring(column)}` to train on all rows"
         )
 
 

@@ -17,6 +17,7 @@ from wavelet.jobs.data.columns import choose_columns
 from wavelet.jobs.data.conversations import chat_examples
 from wavelet.jobs.data.examples import DataRequest, Examples
 from wavelet.jobs.data.image_examples import with_listed_images
+from wavelet.jobs.data.image_files import is_image
 from wavelet.jobs.data.image_offers import offer_images
 from wavelet.jobs.data.image_splits import SPLIT_FOLDER, add_split_folders
 from wavelet.jobs.data.names import CHAT_COLUMNS, SCORE_COLUMNS, Columns, TemplateName, as_written
@@ -25,7 +26,7 @@ from wavelet.jobs.data.records import FileContents
 from wavelet.jobs.data.rows import RowSelection, parse_condition
 from wavelet.jobs.data.splits import check_splits
 from wavelet.jobs.data.templates import UnknownField
-from wavelet.jobs.data.values import Record, columns_of, filled, is_messages, parsed_cell, strings_in
+from wavelet.jobs.data.values import Record, columns_of, filled, is_messages, parsed_cell, string_at
 
 
 class TableReader:
@@ -108,8 +109,7 @@ class TableReader:
         rows, request = self._rows, self._request
         used = {*columns.names(), *examples.companions.values(), *self._in_templates}
         undecided = [name for name in self._present if name not in used | rows.filtered]
-        is_named = bool(request.asked.text or request.like)
-        unused.check_columns(rows.records, undecided, columns, generates=examples.chats is not None, is_named=is_named)
+        unused.check_columns(rows.records, undecided, columns, request, generates=examples.chats is not None)
 
         ignored = (*(name for name in self._in_files if name not in used), *examples.ignored)
         for name in () if request.like else request.ignored:
@@ -178,10 +178,12 @@ def _text_examples(
     records: Sequence[Record], columns: Columns, contents: FileContents, request: DataRequest
 ) -> Examples:
     assert columns.text is not None
-    texts = strings_in(records, columns.text)
+    texts = [
+        string_at(record, columns.text, may_be_name=is_image(record[1][columns.text])).strip() for record in records
+    ]
     if columns.label is None:
         return Examples(texts, None)
-    pairs = strings_in(records, columns.pair) if columns.pair else None
+    pairs = [string_at(record, columns.pair).strip() for record in records] if columns.pair else None
     has_scores = request.task is None and not request.asked.label and columns.label in SCORE_COLUMNS
     if request.task == "regression" or has_scores:
         scores = label_checks.read_scores(records, columns.label, request)

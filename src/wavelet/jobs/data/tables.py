@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import csv
 import re
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from itertools import islice
 from typing import NamedTuple
 
 from wavelet.jobs.data import names, tagged
+from wavelet.jobs.data.decoding import DataSize
 from wavelet.jobs.data.image_files import is_image
 from wavelet.jobs.data.image_store import ImageStore
 from wavelet.jobs.data.names import Columns, column_name, column_names, normalize
 from wavelet.jobs.data.offers import show_and_offer
-from wavelet.jobs.data.values import Record, as_number, spread, warn_of_data
+from wavelet.jobs.data.values import Record, StrippedCell, as_number, spread, warn_of_data
 from wavelet.jobs.data.wrapped import RowsIn
 
 _DELIMITERS = "\t,;|"
@@ -22,29 +25,26 @@ _HEADER_SEARCH_LINES = 20
 _NUM_CONFIRMING_ROWS = 1000  # enough to tell the share of regular rows, and quick to parse
 _MAX_HEADER_LENGTH = 2**18
 _MAX_NAME_LENGTH = 24  # a longer cell in the first line is more likely a text than a column's name
+_MIN_ROWS_TO_COMPARE = 10  # among fewer, any row can stand out by chance
+_RARE_SHARE = 0.02  # so at most one in fifty files without a header begins with a row that looks like one
 
 
+@dataclass(eq=False)
 class NoHeader(ValueError):
-    """A table has no recognized header. The message has offers for training on texts.
+    """A table has no recognized header.
 
     Args:
-        remedy: The end of the message, which tells the user what to do.
-
-    Attributes:
         problem: The start of the message, for a reader that makes other offers.
         records: A sample of the rows, by the names or numbers that an offer should use.
+        remedy: The end of the message, with offers for training on texts.
     """
 
-    def __init__(self, problem: str, records: list[Record], remedy: str) -> None:
-        super().__init__(problem, records, remedy)
-        self.problem, self.records, self._remedy = problem, records, remedy
+    problem: str
+    records: list[Record]
+    remedy: str
 
     def __str__(self) -> str:
-        return f"{self.problem}. {self._remedy}"
-
-    def in_file(self, name: str) -> NoHeader:
-        """Return the same error with the name of its file."""
-        return NoHeader(f"{name}: {self.problem}", self.records, self._remedy)
+        return f"{self.problem}. {self.remedy}"
 
 
 class Wanted(NamedTuple):
@@ -54,10 +54,13 @@ class Wanted(NamedTuple):
         columns: The columns that the user has named for each role.
         template_columns: For each field of a template, the names that its column could have.
         whole_lines: Whether a text file is prose even if its lines look like a table's.
+        size: The bytes that the data set's files have had so far.
+        encoding: The encoding of the text files that are not in UTF-8.
         rows_in: Where the rows are inside a JSON object.
         paragraphs: Whether blank lines divide a text file into examples.
         images: The store for images inside the files, or None unless the model is known to take images.
         keeps_blank_rows: Whether an empty row is a record, so that predictions line up with their inputs.
+        keeps_ids: Whether numbers in JSON remember their spelling, which takes time and memory.
         needed: The names of all columns that could become part of an example, whether or not a file has them.
         ignored: The columns of ``--ignore-column``.
     """
@@ -65,16 +68,19 @@ class Wanted(NamedTuple):
     columns: Columns
     template_columns: Sequence[Sequence[str]]
     whole_lines: bool
+    size: DataSize
+    encoding: str | None = None
     rows_in: RowsIn | None = None
     paragraphs: bool = False
     images: ImageStore | None = None
     keeps_blank_rows: bool = False
+    keeps_ids: bool = False
     needed: Collection[str] = ()
     ignored: Collection[str] = ()
 
-    def of_images(self) -> Wanted:
-        """Return the same for a model that takes images."""
-        return self._replace(images=ImageStore())
+    def of_any_columns(self) -> Wanted:
+        """Return the same without the columns that the options name."""
+        return self._replace(columns=Columns(), template_columns=(), needed=("text",))
 
     def groups(self) -> list[Sequence[str]]:
         """Return groups of alternative column names. A header must have one name from each group."""
@@ -122,6 +128,10 @@ def table_records(lines: Sequence[str], suffix: str, wanted: Wanted) -> Iterator
         if _begins_with_header(first_rows):
             next(records)
             warn_of_data(f"The line {filled[0].strip()[:80]!r} is taken for a header, and left out.")
+        elif not counts and _stands_out(rows):
+            offer = show_and_offer(_by_first_row(rows), None)
+            problem = f"its first line, {filled[0].strip()[:80]!r}, seems to be a header"
+            raise NoHeader(problem, _by_first_row(rows), f"{offer}. If it is an example, add a header above it")
         return records
     if _begins_with_header(first_rows):
         return _records(lines, start, delimiter, wanted, has_header=True)
@@ -273,7 +283,7 @@ def _warn_of_doubtful_header(
 
 def _cells(line: str, delimiter: str) -> list[str]:
     if delimiter == "\t":
-        return [_unquote(cell.strip()) for cell in line.split("\t")]
+        return [_unquote(cell) for cell in line.removesuffix("\n").split("\t")]
     return next(csv.reader([line], delimiter=delimiter, skipinitialspace=True))
 
 
@@ -297,12 +307,36 @@ def _no_header(rows: Sequence[Sequence[str]], problem: str, *, could_be_prose: b
     is_like_data = any(cell == row[index] for row in body for index, cell in enumerate(first) if cell)
     prose = f". {tagged.OR_WHOLE_LINES}" if could_be_prose else ""
     task = "classification" if could_be_prose else None
-    if not body or is_like_data or any(len(cell) > _MAX_NAME_LENGTH or _is_no_name(cell) for cell in first):
-        problem += ", so add a header or use the columns' numbers"
-        return NoHeader(problem, numbered, f"{show_and_offer(numbered, task)}{prose}")
-    named = [("", {column_name(name): cell for name, cell in zip(first, row, strict=True) if name}) for row in body]
-    by_numbers = "If the first line is no header, use the columns' numbers, such as {1}"
-    return NoHeader(problem, named, f"{show_and_offer(named, task)}. {by_numbers}{prose}")
+    could_be_names = bool(body) and all(len(cell) <= _MAX_NAME_LENGTH and not _is_no_name(cell) for cell in first)
+    stands_out, named = _stands_out(rows), _by_first_row(rows)
+    if stands_out or (could_be_names and not is_like_data):
+        by_numbers = "" if stands_out else ". If the first line is no header, use the columns' numbers, such as {1}"
+        return NoHeader(problem, named, f"{show_and_offer(named, task)}{by_numbers}{prose}")
+    problem += ", so add a header or use the columns' numbers"
+    by_names = f". If the first line is a header, use its names, such as {{{first[0]}}}" if could_be_names else ""
+    return NoHeader(problem, numbered, f"{show_and_offer(numbered, task)}{by_names}{prose}")
+
+
+def _by_first_row(rows: Sequence[Sequence[str]]) -> list[Record]:
+    first, *body = rows
+    return [("", {column_name(name): cell for name, cell in zip(first, row, strict=False) if name}) for row in body]
+
+
+def _stands_out(rows: Sequence[Sequence[str]]) -> bool:
+    """Whether the first row is unlike the others: it has a bare name above texts, or the only class that is unique."""
+    first, *body = (row for row in rows if len(row) == len(rows[0]))
+    if len(body) < _MIN_ROWS_TO_COMPARE or any(map(_is_no_name, first)):
+        return False
+    for name, cells in zip(first, zip(*body, strict=True), strict=True):
+        counts = Counter(cell.casefold() for cell in cells)
+        if name and name.casefold() not in counts and min(counts.values()) > 2:
+            return True
+    are_names = all(map(_is_bare_name, filter(None, first)))
+    return are_names and sum(all(map(_is_bare_name, filter(None, row))) for row in body) <= _RARE_SHARE * len(body)
+
+
+def _is_bare_name(cell: str) -> bool:
+    return len(cell) <= _MAX_NAME_LENGTH and bool(re.fullmatch(r"[\w-]+( [\w-]+)?", cell))
 
 
 def _records(lines: Sequence[str], start: int, delimiter: str, wanted: Wanted, *, has_header: bool) -> Iterator[Record]:
@@ -323,7 +357,15 @@ def _records(lines: Sequence[str], start: int, delimiter: str, wanted: Wanted, *
                 f"{width}: put double quotes around a text that contains {delimiter!r}"
             )
         padded = zip(header, cells + [""] * width, strict=False)
-        yield f"line {number}", {name: cell.strip() for name, cell in padded if name}
+        yield f"line {number}", {name: _stripped(cell) for name, cell in padded if name}
+
+
+def _stripped(cell: str) -> str:
+    if len(text := cell.strip()) == len(cell):
+        return cell
+    stripped = StrippedCell(text)
+    stripped.written = cell
+    return stripped
 
 
 def _rows(lines: Sequence[str], start: int, delimiter: str) -> Iterator[tuple[int, list[str]]]:
@@ -335,7 +377,9 @@ def _rows(lines: Sequence[str], start: int, delimiter: str) -> Iterator[tuple[in
             yield number, _cells(line, delimiter)
         return
     trimmed = (re.sub(r'" +$', '"', line) for line in body)
-    reader = csv.reader(trimmed, delimiter=delimiter, skipinitialspace=True, strict=True)
+    padded_quote = re.compile(rf'(^|{re.escape(delimiter)}) +"')  # Without such padding, an id keeps its spaces.
+    is_padded = _is_spaced(body[0], delimiter) or any(padded_quote.search(line) for line in body if ' "' in line)
+    reader = csv.reader(trimmed, delimiter=delimiter, skipinitialspace=is_padded, strict=True)
     number = start + 1
     try:
         for cells in reader:
@@ -348,5 +392,6 @@ def _rows(lines: Sequence[str], start: int, delimiter: str) -> Iterator[tuple[in
 
 
 def _unquote(cell: str) -> str:
-    is_quoted = len(cell) > 1 and cell[0] == cell[-1] == '"' and '"' not in cell[1:-1].replace('""', "")
-    return cell[1:-1].replace('""', '"') if is_quoted else cell
+    text = cell.strip()
+    is_quoted = len(text) > 1 and text[0] == text[-1] == '"' and '"' not in text[1:-1].replace('""', "")
+    return text[1:-1].replace('""', '"') if is_quoted else cell

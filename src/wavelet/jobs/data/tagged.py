@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
-from wavelet._utils.text.terminal import command_line
+from wavelet._utils.text.terminal import quoted
 from wavelet.jobs.data import forms
 from wavelet.jobs.data.values import Record, as_number, spread
 
@@ -57,6 +57,17 @@ def pattern_of_labels(lines: Sequence[str]) -> re.Pattern[str] | None:
     return None
 
 
+def pattern_of_classes(lines: Sequence[str], classes: Collection[str]) -> re.Pattern[str] | None:
+    """Return the pattern by which nearly every line has one of these casefolded classes, or without any a number."""
+    sample = _sample(lines)
+    for pattern in (*DELIMITED, *_MARKED, *([pattern_of_labels(sample)] if sample else ())):
+        labels = [match["label"].casefold() for line in sample if pattern and (match := pattern.fullmatch(line))]
+        num_known = sum(label in classes if classes else as_number(label) is not None for label in labels)
+        if num_known >= max(1, MOST_LINES * len(sample)):
+            return pattern
+    return None
+
+
 def labelled_lines(lines: Sequence[str], pattern: re.Pattern[str]) -> Iterator[Record]:
     """Return the two parts of each line as the columns 1 and 2."""
     for number, line in enumerate(lines, 1):
@@ -66,14 +77,16 @@ def labelled_lines(lines: Sequence[str], pattern: re.Pattern[str]) -> Iterator[R
             yield f"line {number}", {str(column): cell.strip() for column, cell in enumerate(cells, 1)}
 
 
-def has_labels(lines: Sequence[str], pattern: re.Pattern[str]) -> ValueError:
+def has_labels(lines: Sequence[str], pattern: re.Pattern[str], *, is_for_predictions: bool = False) -> ValueError:
     """Return the error for lines in which `pattern` finds labels. It names the options that read those labels."""
     text, label = str(pattern.groupindex["text"]), str(pattern.groupindex["label"])
     place, cells = next(record for record in labelled_lines(lines, pattern) if record[1])
-    options = command_line(["--text", f"{{{text}}}", "--label", f"{{{label}}}"])
+    finding = f"its lines seem to have labels, such as {cells[label]!r} in {place}"
+    options = f"--text {quoted(f'{{{text}}}')}"
+    if is_for_predictions:
+        return ValueError(f"{finding}. Give `{options}` to leave them out, or `--text-column text` for the whole lines")
     return ValueError(
-        f"its lines seem to have labels, such as {cells[label]!r} in {place}. "
-        f"To predict them, give `{options}`. {OR_WHOLE_LINES}"
+        f"{finding}. To predict them, give `{options} --label {quoted(f'{{{label}}}')}`. {OR_WHOLE_LINES}"
     )
 
 

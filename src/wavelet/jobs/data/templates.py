@@ -53,10 +53,6 @@ class Template:
         self._parts = [self._part(piece) for piece in _PIECE.findall(text)]
         self._fields = [part for part in self._parts if isinstance(part, _Field)]
 
-    def has_fields(self) -> bool:
-        """Whether the template has any field, so that its text depends on the record."""
-        return bool(self._fields)
-
     def column(self) -> str:
         """Return the column with the template's values: ``x`` if the template is just ``{x}``, and else `name`."""
         is_one_name = self._parts == self._fields and [len(field.steps) for field in self._fields] == [1]

@@ -1,19 +1,20 @@
-"""Guards against labels that are not the truth: a model's predictions, a contest's placeholders, or a stray table."""
+"""Guards against labels that are not the truth: a model's predictions, placeholders, or a stray or partial table."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Collection, Sequence
-from pathlib import Path
+from pathlib import Path, PureWindowsPath
 
-from wavelet._utils.text.terminal import quoted
 from wavelet.jobs.data.examples import DataRequest, Examples
+from wavelet.jobs.data.image_files import is_image
 from wavelet.jobs.data.image_sources import offers_of_folders
 from wavelet.jobs.data.image_tree import SUBMISSION, ImageTree
-from wavelet.jobs.data.names import normalize
+from wavelet.jobs.data.names import HELD_OUT, normalize
 from wavelet.jobs.data.own_outputs import holds_predictions
+from wavelet.jobs.data.sources import is_table
 from wavelet.jobs.data.templates import paths_in
-from wavelet.jobs.data.values import warn_of_data
+from wavelet.jobs.data.values import Record, filled, warn_of_data
 
 _PREDICTED_COLUMNS = {"label", "score"}
 
@@ -33,33 +34,51 @@ def check_not_predictions(files: Sequence[Path], request: DataRequest) -> None:
         warn_of_data(f"{finding}, unless you have corrected them.")
 
 
-def check_labels_of(examples: Examples, trees: Sequence[ImageTree], request: DataRequest) -> None:
-    """Warn of a contest's form, and raise a ValueError if a table contradicts the classes of its folder.
-
-    Args:
-        examples: The examples that were read from tables or text files.
-        trees: The files of each source that the user has named.
-    """
-    for file in examples.files:
+def warn_of_contest_forms(files: Sequence[Path]) -> None:
+    """Warn of each file whose name says that its labels are made up."""
+    for file in files:
         if SUBMISSION.search(file.name):
             finding = f"{file}: its name says that it is a contest's form, whose labels are only placeholders"
             warn_of_data(f"{finding}. Figures on it mean nothing unless you have filled in true ones.")
-    if examples.are_images and examples.labels:
-        for tree in trees:
-            _check_against_folders(examples, tree, request)
 
 
-def _check_against_folders(examples: Examples, tree: ImageTree, request: DataRequest) -> None:
+def check_all_are_listed(examples: Examples, records: Sequence[Record], tree: ImageTree, request: DataRequest) -> None:
+    """Stop if a folder has images that its table omits, unless they are another split's or lie beside the data."""
+    listed = set(map(os.path.abspath, examples.texts))
+    parts = {_part_of(image, tree) for image in tree.images if os.path.abspath(image) in listed}  # noqa: PTH100
+    cells = (cell for name in examples.ignored for cell in filled(records, name))
+    named_elsewhere = {PureWindowsPath(cell).name for cell in cells if is_image(cell)}  # as masks are
+    expected = [image for image in tree.images if _part_of(image, tree) in parts and image.name not in named_elsewhere]
+    num_omitted = len(set(map(os.path.abspath, expected)) - listed) - sum(examples.left_out.values())
+    if num_omitted <= 0:
+        return
+    finding = f"{tree.path}: its table omits {num_omitted:,} of its {len(tree.images):,} images"
+    if not (request.held_out or any(is_table(file) and file not in examples.files for file in tree.files)):
+        raise ValueError(f"{finding}. {_both_readings(examples, tree, request, 'to use only the listed ones')}")
+    warn_of_data(f"{finding}, which are left out unless other data lists them.")
+
+
+def _part_of(image: Path, tree: ImageTree) -> tuple[bool, str | None]:
+    """Return whether an image lies in an inner folder, unlike a logo, and any of those that is named as held out."""
+    folders = image.parent.relative_to(tree.path).parts
+    return bool(folders), next((folder for folder in folders if HELD_OUT.search(folder.lower())), None)
+
+
+def _both_readings(examples: Examples, tree: ImageTree, request: DataRequest, purpose: str) -> str:
+    offers = [f"`{request.option.naming(*examples.files)}` {purpose}", *offers_of_folders(tree, request.option)]
+    return f"In place of the folder, give {', or '.join(offers)}."
+
+
+def check_against_folders(examples: Examples, tree: ImageTree, request: DataRequest) -> None:
+    """Raise a ValueError if the labels of a table contradict the classes of the folders in its source."""
     assert examples.labels is not None
     folder_classes = _classes_by_folder(tree, {*examples.labels, *(request.classes or ())})
     for image, label in zip(examples.texts, examples.labels, strict=True):
         folder = folder_classes.get(os.path.abspath(image), label)  # noqa: PTH100
         if folder.casefold() != label.casefold():
-            tables = " ".join(f"{request.option.flag} {quoted(str(file))}" for file in examples.files)
-            offers = [f"`{tables}` to take the labels of the table", *offers_of_folders(tree, request.option)]
             raise ValueError(
                 f"{tree.path}: its folders and its table disagree, since {image} lies in the folder {folder} but has "
-                f"the label {label!r}. In place of the folder, give {', or '.join(offers)}."
+                f"the label {label!r}. {_both_readings(examples, tree, request, 'to take the labels of the table')}"
             )
 
 

@@ -11,10 +11,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, TypeVar
 
+from wavelet._utils.text.terminal import printable
 from wavelet._utils.text.warnings import DataWarning, warn
 
 _Item = TypeVar("_Item")
 _NUM_SAMPLED = 1000
+_NUMBER_BYTES = 8
 _SURROGATE = re.compile(r"[\ud800-\udfff]")
 
 Record = tuple[str, dict[str, Any]]
@@ -23,21 +25,22 @@ UNREAD = ...
 """Stands for a cell of an unused column, of which only the first rows were read. It counts as blank."""
 
 
-class UnprintableTime(bytes):
-    """Stands for a date or a time that cannot be printed. Like binary data, it is refused only where it is needed.
+class UnreadableValue(bytes):
+    """Describes a value that Python cannot hold. Like binary data, it is refused only where it is needed."""
 
-    Attributes:
-        description: What the file holds, for the message of that refusal.
-    """
 
-    description: str
+class WrittenNumber(float):
+    """A number that remembers how its file spells it, since the ids 1.1 and 1.10 differ."""
 
-    @classmethod
-    def described_as(cls, description: str) -> UnprintableTime:
-        """Return a placeholder with this description."""
-        placeholder = cls(b"?")
-        placeholder.description = description
-        return placeholder
+    def __init__(self, written: str) -> None:
+        self.written = written
+
+
+class StrippedCell(str):
+    """A table's cell without its outer whitespace, which only an id keeps."""
+
+    __slots__ = ("written",)
+    written: str
 
 
 def columns_of(records: Sequence[Record]) -> list[str]:
@@ -95,8 +98,8 @@ def string_at(record: Record, column: str, *, may_be_name: bool = False) -> str:
     place, value = record[0], record[1][column]
     if isinstance(value, list | dict):
         raise ValueError(f"{place} has several values for {column!r}: give one string or number")
-    if isinstance(value, UnprintableTime):
-        raise ValueError(f"{place} has {value.description} for {column!r}: correct it, or store the column as strings")
+    if isinstance(value, UnreadableValue):
+        raise ValueError(f"{place} has {value.decode()} for {column!r}: correct it, or store the column as strings")
     if isinstance(value, bytes):
         raise ValueError(f"{place} has binary data for {column!r}: store the column as UTF-8 strings")
     if not may_be_name:
@@ -126,6 +129,15 @@ def text_in(value: Any) -> str:
     return value.strip() if isinstance(value, str) else ""
 
 
+def size_of(value: Any) -> int:
+    """Return the bytes that a value counts towards the size limits."""
+    if isinstance(value, str):
+        return len(value) if value.isascii() else len(value.encode(errors="replace"))
+    if isinstance(value, list | tuple | dict):
+        return sum(map(size_of, value.values() if isinstance(value, dict) else value))
+    return len(value) if isinstance(value, bytes) else _NUMBER_BYTES
+
+
 def as_number(value: Any) -> float | None:
     """Return the finite number that a value spells, with a decimal point or comma, or None."""
     try:
@@ -141,11 +153,6 @@ def spelling(value: Any) -> str:
     if number is not None and number.is_integer():
         return str(int(number))
     return str(value).strip().casefold()
-
-
-def printable(text: str) -> str:
-    """Escape the characters with which a file's contents could control a terminal."""
-    return "".join(character if character.isprintable() else repr(character)[1:-1] for character in text)
 
 
 def warn_of_data(message: str) -> None:

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
+from wavelet._utils.text.tables import first_of
 from wavelet._utils.text.terminal import quoted
 from wavelet.jobs.data import names
 from wavelet.jobs.data.names import PLACEHOLDER, TRAINING, as_written, column_names, normalize
-from wavelet.jobs.data.offers import show_and_offer
+from wavelet.jobs.data.offers import only, show_and_offer
 from wavelet.jobs.data.values import Record, has_roles
 
 _NUM_LISTS_SHOWN = 10
@@ -38,7 +39,7 @@ def unwrap(records: list[Record], rows_in: RowsIn) -> list[Record]:
     if not rows and (len(records) > 1 or not lists):
         return records
     others = [path for path in lists if not TRAINING.search(normalize(path))]
-    if path := _only(others, _VALIDATION_NAMES):
+    if (path := only(others, _VALIDATION_NAMES)) != PLACEHOLDER:
         return _rows_at(records, path)
     raise ValueError(f"it is not clear which of {_listed(lists)} is for validation: name that list validation")
 
@@ -55,9 +56,9 @@ def check_not_wrapped(record: Record, task: str | None, *, has_named_text: bool)
     if is_example or sum(len(str(rows)) for rows in lists.values()) <= len(str(values)) / 2:
         return
     finding = f"it is one object, with lists of rows in {_listed(lists)}"
-    path = _only(list(lists), ("train", "training"))
-    option = f"--rows-in {quoted(path or PLACEHOLDER)}"
-    if path is None:
+    path = only(list(lists), ("train", "training"))
+    option = f"--rows-in {quoted(path)}"
+    if path == PLACEHOLDER:
         raise ValueError(f"{finding}. Give `{option}` with the list to read")
     rows = _rows_at([record], path)
     if "1" in rows[0][1] and not has_named_text:  # columns without names need templates too
@@ -65,14 +66,8 @@ def check_not_wrapped(record: Record, task: str | None, *, has_named_text: bool)
     raise ValueError(f"{finding}. Give `{option}` to read that list{', or name another' if len(lists) > 1 else ''}")
 
 
-def _only(paths: Sequence[str], usual_names: Sequence[str]) -> str | None:
-    found = [path for path in paths if set(normalize(path).split(".")) & set(usual_names)] or paths
-    return found[0] if len(found) == 1 else None
-
-
 def _listed(lists: dict[str, list[Any]]) -> str:
-    shown = [f"{path} ({len(rows):,})" for path, rows in lists.items()]
-    return ", ".join(shown[:_NUM_LISTS_SHOWN]) + (" and others" if len(shown) > _NUM_LISTS_SHOWN else "")
+    return first_of([f"{path} ({len(rows):,})" for path, rows in lists.items()], _NUM_LISTS_SHOWN)
 
 
 def _lists(values: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, list[Any]]]:

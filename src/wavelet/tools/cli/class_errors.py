@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from wavelet._utils.text.tables import Table, ratio, show
+from wavelet._utils.text.terminal import printable
 from wavelet.jobs.confusions import ConfusionMatrix
-from wavelet.jobs.data.values import printable
 
 
 def show_class_errors(matrix: ConfusionMatrix, max_rows: int) -> None:

@@ -6,9 +6,9 @@ from collections.abc import Sequence, Sized
 from typing import TYPE_CHECKING, Any, cast
 
 from wavelet._utils.text.tables import Table, show, significant
+from wavelet._utils.text.terminal import printable
 from wavelet._utils.text.warnings import DataWarning, TrainingWarning, warn
 from wavelet.jobs.data.examples import Examples
-from wavelet.jobs.data.values import printable
 from wavelet.jobs.held_out import checksums_of_inputs
 from wavelet.jobs.labelled import read_labelled
 from wavelet.jobs.reading_record import READING_OPTIONS, are_many_among

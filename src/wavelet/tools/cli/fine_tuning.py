@@ -35,6 +35,9 @@ _OPTIONS = {
     "validation": Annotated[
         list[str] | None, _option(metavar="PATH", help="Data to evaluate on, as for --data.", show_default="held out")
     ],
+    "encoding": Annotated[
+        str | None, _option(metavar="NAME", help="The encoding of files that are not UTF-8, such as windows-1251.")
+    ],
     "rows_in": Annotated[
         str | None, _option(metavar="KEY", help="The list of rows inside a JSON object, such as train or data.items.")
     ],

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import sys
 import tempfile
 from pathlib import Path
@@ -10,6 +9,7 @@ from typing import Annotated
 
 import typer
 
+from wavelet._utils.text.terminal import printable
 from wavelet.jobs.unlabelled import read_unlabelled
 from wavelet.tools.cli import options, prediction_files
 from wavelet.tools.cli.inference import BatchSize, Model, check_not_data, counted, given_settings, load_model, record_of
@@ -18,7 +18,7 @@ from wavelet.tools.report.progress import Bar, tell
 
 PREDICT_OPTIONS = (
     *("data", "text", "pair", "image", "text_column", "pair_column"),
-    *("ignore_column", "drop_rows", "rows_in", "paragraphs", "max_length"),
+    *("ignore_column", "drop_rows", "rows_in", "paragraphs", "encoding", "max_length"),
 )
 
 
@@ -74,4 +74,5 @@ def predict(
         with tempfile.TemporaryDirectory() as folder:  # a redirected output must not get half of the rows either
             write_to(complete := Path(folder, "predictions.csv"))
             with complete.open(encoding="utf-8") as file:
-                shutil.copyfileobj(file, sys.stdout)
+                is_shown = sys.stdout.isatty()
+                sys.stdout.writelines(printable(line.removesuffix("\n")) + "\n" if is_shown else line for line in file)

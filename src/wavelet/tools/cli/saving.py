@@ -27,6 +27,7 @@ from wavelet.tools.report.progress import tell
 
 _GROUPS = "parameter groups"
 _RULES = "data rules"
+_ENCODING = "--encoding"
 _HOW_TO_RESUME = "To continue, repeat the command with --resume auto"
 _CHANGED_CHOICES_WARNING = (
     "the saved run wrote a second letter before choices that have their own, and this release does not. The run goes "
@@ -35,22 +36,21 @@ _CHANGED_CHOICES_WARNING = (
 
 
 class SavedRun(NamedTuple):
-    """What a job must know of a checkpoint before it can load it."""
+    """What a job must know of a checkpoint before it reads its data."""
 
     num_groups: int
     rules: DataRules
+    encoding: str | None
 
 
-def saved_run(folder: Path | None, resume: int | str) -> SavedRun | None:
+def saved_run(folder: Path, resume: int | str) -> SavedRun | None:
     """Describe the checkpoint that the run will resume, or return None if there is none."""
-    if folder is None or resume == "never":
-        return None
     # `Saver.begin` reports a checkpoint that is missing or damaged.
     with suppress(ValueError, CheckpointError), warnings.catch_warnings(), Checkpoints(folder) as checkpoints:
         warnings.simplefilter("ignore", CheckpointWarning)
         saved = checkpoints.load(resume if isinstance(resume, int) else None).values.get("run", {})
         num_groups = int(saved.get(_GROUPS, 1))  # up to 0.6.0, a pretrained model had one
-        return SavedRun(num_groups, DataRules(**saved.get(_RULES, {})))
+        return SavedRun(num_groups, DataRules(**saved.get(_RULES, {})), saved.get(_ENCODING))
     return None
 
 
@@ -115,6 +115,7 @@ class Saver:
         self._stop = stop
         self._num_groups = len(job.optimizer.param_groups)
         self._rules = data.rules if data else None
+        self._encoding = settings.encoding if settings else None
         self._parts: dict[str, Any] = {"engine": loop.engine, "batches": self.position}
         if best is not None:
             self._parts["best"] = best
@@ -214,6 +215,8 @@ class Saver:
         run = {**self._run, "waves": engine.waves, "update": engine.update, _GROUPS: self._num_groups}
         if self._rules is not None:
             run[_RULES] = self._rules._asdict()
+        if self._encoding:
+            run[_ENCODING] = self._encoding
         if self._pixel_reader:
             run["image decoding"] = self._pixel_reader.decoding._asdict()
         self._checkpoints.save(self.num_batches, **self._parts, run=run)

@@ -60,7 +60,7 @@ if TYPE_CHECKING:
     from wavelet.jobs import Job
     from wavelet.jobs.loops import Loop
     from wavelet.jobs.settings import TrainingData
-    from wavelet.tools.cli.saving import Saver
+    from wavelet.tools.cli.saving import SavedRun, Saver
 
 MAX_MICROBATCHES = 65_536
 _ENGINE = "How the engine runs a batch"
@@ -203,6 +203,7 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
 
     phases = PhaseLog()
     context.with_resource(listening(phases.surround))
+    saved = _take_up_saved_run(save, resume_from)
     data = read_and_show_data(job)
     with in_phase(Phase.IMPORTING):  # only now, since it takes seconds
         from wavelet.engine.common.validation import MAX_WAVES
@@ -210,7 +211,7 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
         from wavelet.jobs.loops import WavesLoop
         from wavelet.jobs.metrics import Validator
         from wavelet.tools.cli import train_results, training
-        from wavelet.tools.cli.saving import Saver, saved_run
+        from wavelet.tools.cli.saving import Saver
         from wavelet.waves.memory.plan import BudgetError
 
     options["waves"] = _count("--waves", waves, MAX_WAVES)
@@ -221,7 +222,6 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
         check_model(job, data)
         return
     set_threads(threads)
-    saved = saved_run(save, resume_from) if FINE_TUNING.get() else None
     if data and saved:
         data = replace(data, rules=saved.rules)
     loaded = load_job(job, seed=seed, batch_size=batch_size, device=device, data=data)
@@ -351,6 +351,20 @@ def _check_saving(save: Path | None, resume: str, typed: list[str]) -> int | str
     if resume not in ("auto", "never"):
         raise CommandError(f"--resume {resume} makes no sense: give auto, never or the step of a checkpoint")
     return resume
+
+
+def _take_up_saved_run(save: Path | None, resume: int | str) -> SavedRun | None:
+    """Describe the fine-tuning run that will be resumed, if any, and let its encoding stand in for ``--encoding``."""
+    settings = FINE_TUNING.get()
+    if settings is None or save is None or resume == "never":
+        return None
+    with in_phase(Phase.IMPORTING):
+        from wavelet.tools.cli.saving import saved_run
+
+    saved = saved_run(save, resume)
+    if saved is not None and settings.encoding is None:
+        FINE_TUNING.set(replace(settings, encoding=saved.encoding))
+    return saved
 
 
 def _check_distinct(*outputs: OutputFile | ModelOutput | None) -> None:

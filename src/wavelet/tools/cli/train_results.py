@@ -11,10 +11,10 @@ import math
 from typing import Any
 
 from wavelet._utils.text.tables import Table, mebibytes, show, significant
+from wavelet._utils.text.terminal import printable
 from wavelet._utils.text.warnings import TrainingWarning, warn
 from wavelet.engine import Wavelet
 from wavelet.jobs import Job
-from wavelet.jobs.data.values import printable
 from wavelet.jobs.loops import Loop, WavesLoop
 from wavelet.jobs.pretrained import PretrainedJob
 from wavelet.tools.cli.class_errors import show_class_errors
