@@ -36,6 +36,13 @@ def test_a_first_example_stays(remedies, first):
     assert texts_and_labels(numbered) == ([first, *TEXTS], ["spam", *LABELS])
 
 
+def test_neither_a_title_nor_a_remark_makes_a_header(read):
+    with pytest.warns(DataWarning, match="left out 1 of 13 rows"):
+        assert read(f"Report\t\n{BODY}", "tsv", "--text {1} --label {2}").texts == TEXTS
+    remarked = BODY.replace("\n", "\t\n").replace("\t\n", "\tchecked\n", 1)
+    assert read(remarked, "tsv", "--text {1} --label {2}").texts == TEXTS
+
+
 @pytest.mark.parametrize(
     "labels",
     [

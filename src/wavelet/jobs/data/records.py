@@ -28,6 +28,7 @@ In JSON Lines, the parser reports a truncated line only on the line after it.
 _FASTTEXT_PREFIX = "__label__"
 _FASTTEXT_LABEL = re.compile(rf"(?<!\S){_FASTTEXT_PREFIX}(\S+)")
 _NUM_CLASSES_SHOWN = 3
+_MOST_BYTES_PER_CHARACTER = 4  # in UTF-8
 
 
 class FileContents(NamedTuple):
@@ -130,7 +131,9 @@ def _text_records(text: str, suffix: str, wanted: Wanted, notes: set[str]) -> It
 def _check_lengths(records: Iterable[Record], wanted: Wanted) -> None:
     """Refuse an example beyond the size limit. Only the columns that could become part of it count."""
     for place, values in records:
-        if sum(size_of(values[name]) for name in values if name in wanted.needed) > decoding.MAX_EXAMPLE_BYTES:
+        used = [value for name, value in values.items() if name in wanted.needed]
+        is_short = _MOST_BYTES_PER_CHARACTER * len(repr(used)) <= decoding.MAX_EXAMPLE_BYTES  # quicker than counting
+        if not is_short and size_of(used) > decoding.MAX_EXAMPLE_BYTES:
             raise decoding.too_long(place)
 
 

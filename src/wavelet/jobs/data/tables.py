@@ -327,10 +327,12 @@ def _stands_out(rows: Sequence[Sequence[str]]) -> bool:
     first, *body = (row for row in rows if len(row) == len(rows[0]))
     if len(body) < _MIN_ROWS_TO_COMPARE or any(map(_is_no_name, first)):
         return False
-    for name, cells in zip(first, zip(*body, strict=True), strict=True):
-        counts = Counter(cell.casefold() for cell in cells)
-        if name and name.casefold() not in counts and min(counts.values()) > 2:
-            return True
+    counts = [Counter(cell.casefold() for cell in cells if cell) for cells in zip(*body, strict=True)]
+    columns = [(name, count) for name, count in zip(first, counts, strict=True) if count]
+    if not all(name for name, _ in columns[1:]):  # as in a title. Only an index, which comes first, may lack a name.
+        return False
+    if any(name and name.casefold() not in count and min(count.values()) > 2 for name, count in columns):
+        return True
     are_names = all(map(_is_bare_name, filter(None, first)))
     return are_names and sum(all(map(_is_bare_name, filter(None, row))) for row in body) <= _RARE_SHARE * len(body)
 
