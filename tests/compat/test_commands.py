@@ -45,9 +45,6 @@ def test_profiles_and_plans_load_whole_and_train(release, kind):
     name = kind.__name__.lower()
     fields = read(release / f"{name}.json")[name]
     loaded = kind.from_json(fields)
-    profile = fields if kind is wavelet.Profile else fields["profile"]
-    calls = profile.pop("calls", None)  # the only path in version 1, and later the most calls on any path
-    profile.setdefault("paths", [calls])
     assert_contains(json.loads(json.dumps(loaded.to_json())), fields)
     made, plan = job.job(), loaded if kind is wavelet.Plan else wavelet.plan(loaded, "1.5x", 2)
     with wavelet.Wavelet(made.model, made.optimizer, made.loss, plan=plan) as engine:

@@ -123,7 +123,7 @@ def test_foreign_json_is_refused_in_one_sentence(kind):
         with pytest.raises(ValueError, match="is missing"):
             kind.from_json(wrong)
     fields = json.loads(text)
-    for name in fields:
+    for name in fields.keys() - {"calls"}:  # which is derived from the paths
         if name not in ("model", "device", "update", "paths", "accumulate", "one_wave_samples_per_second", "shapes"):
             for broken in ("zzz", -1, None, [], {"a": 1}):
                 if not (name == "smaller" and broken is None):

@@ -145,7 +145,9 @@ class Profile:
 
     def to_json(self) -> dict[str, Any]:
         """Return JSON-serializable values for `from_json`."""
+        most_calls = {name: max(counts.get(name, 0) for counts in self.paths) for path in self.paths for name in path}
         return versioned(dataclasses.asdict(self)) | {
+            "calls": most_calls,  # Nothing here reads it, but a stored profile has it, and is written back whole.
             "timings": [{"waves": waves, **dataclasses.asdict(timing)} for waves, timing in self.timings.items()],
         }
 
