@@ -89,4 +89,4 @@ def test_errors_name_the_cause(read, content, suffix, message):
 
 def test_a_repeated_column_is_named_as_the_file_spells_it(read):
     with pytest.raises(ValueError, match="two columns named 'Tree Note'"):
-        read("text,tree_note,Tree Note\nx,a,b\n", "csv")
+        read("text,tree_note,Tree Note\nx,a,b\n", "csv", label_column="tree_note")

@@ -55,6 +55,9 @@ def test_neither_a_title_nor_a_remark_makes_a_header(read):
         ["a", "b", "a#b"],
         ["a", "b", "a\nb"],
         ["a,b", "b,c", "a,c"],
+        ["haze primary", "clear primary water", "clear primary", "primary", "haze", "clear"],
+        ["0 1", "0", "1"],
+        ["a/b", "a", "b"],
     ],
 )
 def test_a_cell_that_lists_labels_stops(read, labels):
@@ -63,10 +66,44 @@ def test_a_cell_that_lists_labels_stops(read, labels):
 
 
 @pytest.mark.parametrize(
-    "labels", [["C#", "C", "F#"], ["Paris, France", "Paris, Texas", "Lyon, France"], ["(a)", "(b)"]]
+    "labels",
+    [
+        ["C#", "C", "F#"],
+        ["Paris, France", "Paris, Texas", "Lyon, France"],
+        ["(a)", "(b)"],
+        ["very good", "good", "bad", "very bad"],
+        ["tiger", "cat", "tiger cat", "sea lion"],
+    ],
 )
 def test_names_with_separators_stay_classes(read, labels):
     assert read(lines(*({"text": "A box", "label": label} for label in labels * 2))).labels == labels * 2
+
+
+def test_an_empty_list_is_no_class_and_a_list_in_json_has_an_option(remedies):
+    with pytest.warns(DataWarning, match="It is taken as a class"):
+        dropped, _ = remedies("text,label\n" + "A box,['a']\nA bag,[]\n" * 2, "has no label", "csv")
+    assert dropped.texts == ["A box"] * 2
+    (firsts,) = remedies(lines(*[{"text": "A box", "label": ["a", "b"]}] * 2), "holds a list of labels")
+    assert firsts.labels == ["a", "a"]
+
+
+@pytest.mark.parametrize("form", ["{}e-05", "{}.30E-05"])
+def test_small_scores_are_no_ids(read, form):
+    scores = [form.format(number) for number in (1, 2, 5)]
+    examples = read("text,score\n" + "".join(f"A box,{score}\n" for score in scores), "csv")
+    assert examples.scores == list(map(float, scores))
+
+
+def test_only_a_used_column_must_have_a_name_of_its_own(read):
+    assert read("id,text,id,label\n1,A box,7,a\n2,A bag,8,a\n", "csv").texts == ["A box", "A bag"]
+    with pytest.raises(ValueError, match="two columns named 'text'"):
+        read("text,text,label\nA box,A bag,a\n", "csv")
+
+
+def test_the_index_of_pandas_can_be_the_id():
+    write(files={"a.csv": ",text\n5,A box\n9,A bag\n"})
+    rows = read_unlabelled(settings_of("--data a.csv"), FOR_TEXTS, "Unnamed: 0").rows
+    assert [row.ids for row in rows] == [{"Unnamed: 0": "5"}, {"Unnamed: 0": "9"}]
 
 
 def test_labels_in_two_letter_cases_are_one_class(read):

@@ -115,12 +115,14 @@ def test_predict_reads_a_labelled_text_file_as_train_did(separator, capsys):
     assert column("text", predict("model --data a.txt --text-column text")) == Path("a.txt").read_text().splitlines()
 
 
-def test_a_saved_run_and_its_model_remember_the_encoding():
+def test_a_saved_run_and_its_model_remember_the_encoding(capsys):
     content = "text,label\n" + "".join(f"дуб {n},{('да', 'нет')[n % 2]}\n" for n in range(20))
     Path("a.csv").write_bytes(content.encode("cp1251"))
     Path("utf8.csv").write_bytes(content.encode())
     train("encoder --data a.csv --encoding cp1251 --steps 1 --save run")
     assert train("encoder --data a.csv --steps 2 --save run --resume auto --output out")["resumed_from"] == 1
+    assert run(["train", "encoder", "--data", "a.csv", "--save", "run", "--resume", "7"]) == 2
+    assert "holds no checkpoint of step 7" in capsys.readouterr().err
     for name in ("a.csv", "utf8.csv"):
         assert column("text", predict(f"out --data {name}"))[0] == "дуб 0"
         assert {score["label"] for score in evaluate(f"out --data {name}")["classes"]} <= {"да", "нет"}

@@ -275,7 +275,8 @@ def test_ranks_with_loaders_of_other_lengths(tmp_path, monkeypatch):
     train("--epochs", "3", "--resume", "auto", "--json", "longer.json")
     assert names(tmp_path / "run") == [f"step-{step:08d}" for step in (3, 6, 10, 12, 15)]
     train("--epochs", "2", "--resume", "3", "--json", "again.json")
-    assert names(tmp_path / "run") == [f"step-{step:08d}" for step in (3, 6, 10)]
+    abandoned = [f"step-{step:08d}.abandoned" for step in (6, 10, 12, 15)]
+    assert names(tmp_path / "run") == sorted([*(f"step-{step:08d}" for step in (3, 6, 10)), *abandoned])
     whole, longer, again = (result(tmp_path, f"{name}.json") for name in ("whole", "longer", "again"))
     assert (longer["resumed_from"], longer["steps"]) == (10, 5)
     assert again["losses"] == whole["losses"][3:]

@@ -48,8 +48,9 @@ def _decode(contents: bytes, encoding: webencodings.Encoding) -> str:
     except UnicodeDecodeError as error:
         before, used = webencodings.decode(contents[: len(contents) - len(error.object) + error.start], encoding)
         raise UnicodeError(f"line {_line_after(before)} is not {used.name.upper()}") from error
-    if _NUL in text:  # as in a binary file, or in UTF-16 without its mark
-        raise UnicodeError(f"line {_line_after(text.partition(_NUL)[0])} has a NUL character")
+    if _NUL in text:
+        line = _line_after(text.partition(_NUL)[0])
+        raise UnicodeError(f"line {line} has a NUL character, as binary files, UTF-32 and UTF-16 without its mark do")
     return text
 
 

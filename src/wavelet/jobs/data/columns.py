@@ -46,8 +46,10 @@ def choose_columns(records: Sequence[Record], present: Sequence[str], asked: Col
     forms.check_not_tokens(records, [chosen.text or ""])
     if forms.has_several_labels(records, chosen.label or ""):
         others = [name for name in present if name not in chosen and not is_identifying(name, filled(sample, name))]
-        offer = f". Another field may be the one to use. {show_and_offer(records, task)}" if others else ""
-        raise ValueError(f"{chosen.label} holds a list of labels. {forms.MULTI_LABEL}{'' if asked.label else offer}")
+        offer = f"Give `{Columns(label=f'{chosen.label}[0]').templates()}` to use the first of each"
+        if others and not asked.label:
+            offer = f"Another field may be the one to use. {show_and_offer(records, task)}"
+        raise ValueError(f"{chosen.label} holds a list of labels. {forms.MULTI_LABEL}. {offer}")
     if isinstance(next(iter(filled(records, chosen.text or "")), None), dict):
         raise ValueError(f"{chosen.text or ''} holds an object. {show_and_offer(records, None)}")
     return chosen

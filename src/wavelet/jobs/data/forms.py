@@ -16,17 +16,13 @@ from wavelet.jobs.data.values import Record, as_number, filled, is_messages, spr
 
 _NUM_SAMPLED = 200
 _PLURAL_LABEL_COLUMNS = ("categories", "classes", "intents", "sentiments")
+_NEEDS_JOB_FILE = "{} needs a job file, such as examples/{}.py in Wavelet's repository"
 
-
-def _needs_job_file(task: str, example: str) -> str:
-    return f"{task} needs a job file, such as examples/{example}.py in Wavelet's repository"
-
-
-TOKEN_CLASSIFICATION = _needs_job_file("Token classification", "token_classification")
-MULTI_LABEL = _needs_job_file("Classification with several labels for each text", "multi_label")
-PREFERENCES = _needs_job_file("Comparing such answers", "preferences")
-TOKENIZED = _needs_job_file("Data with token ids", "my_job")
-TOOL_CALLS = _needs_job_file("Data with tool calls", "tool_calls")
+TOKEN_CLASSIFICATION = _NEEDS_JOB_FILE.format("Token classification", "token_classification")
+MULTI_LABEL = _NEEDS_JOB_FILE.format("Classification with several labels for each text", "multi_label")
+PREFERENCES = _NEEDS_JOB_FILE.format("Comparing such answers", "preferences")
+TOKENIZED = _NEEDS_JOB_FILE.format("Data with token ids", "my_job")
+TOOL_CALLS = _NEEDS_JOB_FILE.format("Data with tool calls", "tool_calls")
 
 
 def check_preferences(records: Sequence[Record], present: Sequence[str], asked: Columns) -> None:

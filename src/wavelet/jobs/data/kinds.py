@@ -86,4 +86,6 @@ def list_of_classes(labels: Sequence[str]) -> str | None:
         recur = all(len(positions[item]) > 1 for item in items) and any(len({*positions[item]}) > 1 for item in items)
         if (len(items) > 1 and (are_numbers or recur)) or _WRITTEN_LIST.fullmatch(label):
             return label
-    return None
+    words = {label: re.split(r"[\s/+;#]+", label) for label in parts}  # Names have these characters too.
+    combined = (label for label, items in words.items() if len(items) > 1 and set(items) <= parts.keys())
+    return next(combined, None) if len({word for items in words.values() for word in items}) < len(parts) else None

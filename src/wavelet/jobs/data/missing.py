@@ -14,7 +14,7 @@ from wavelet.jobs.data.rows import dropping
 from wavelet.jobs.data.templates import paths_in, values_at
 from wavelet.jobs.data.values import Record, as_number, is_blank, spread, warn_of_data
 
-NO_VALUE = ("na", "n/a", "n.a.", "#n/a", "<na>", "nan", "null", "\\n", "unlabeled", "unlabelled", "unsup")
+NO_VALUE = ("na", "n/a", "n.a.", "#n/a", "<na>", "nan", "null", "\\n", "unlabeled", "unlabelled", "unsup", "[]")
 """Markers of a missing value, in lower case, as R, spreadsheets, pandas, SQL and public data sets write them."""
 _SIGNS = "-\u2013\u2014?._"
 _AMONG_NUMBERS = ("none", "unknown", "missing")  # among words, these are often classes

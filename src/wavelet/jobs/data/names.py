@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
+from collections import Counter
 from collections.abc import Collection, Sequence
 from functools import lru_cache
 from typing import Any, NamedTuple
@@ -54,7 +55,7 @@ BOOKKEEPING = re.compile(
     r"|meta(data)?|schema_?version"
 )
 """Names of columns that say where an example comes from."""
-_CODE = re.compile(r"(?=.*\d)(?=.*[A-Za-z])[\w.:/-]+", re.ASCII)
+_CODE = re.compile(r"(?!-?\d(\.\d+)?[eE]-?\d\d?$)(?=.*\d)(?=.*[A-Za-z])[\w.:/-]+", re.ASCII)  # 1e-05 is a number
 _ADDRESS_OR_DATE = re.compile(r"<?(\w+://|urn:|www\.)\S+|[^\s@]+@[^\s@]+\.\w+|\d{4}-\d\d-\d\d([T ][\d:.+Z-]+)?")
 
 
@@ -144,17 +145,15 @@ def ignoring(*columns: str) -> str:
     return " ".join(f"--ignore-column {quoted(as_written(name))}" for name in columns)
 
 
-def column_names(cells: Sequence[str], place: str) -> list[str]:
-    """Normalize a header.
-
-    Raises:
-        ValueError: Two columns have the same name.
-    """
-    names, seen = list(map(column_name, cells)), set()
-    for name in filter(None, names):
-        if name in seen:
-            raise ValueError(f"{place} has two columns named {name!r}: rename one")
-        seen.add(name)
+def column_names(cells: Sequence[str], place: str, needed: Collection[str] | None = None) -> list[str]:
+    """Normalize a header. A repeated name raises a ValueError if it is ``needed``, as all are by default."""
+    names, seen = list(map(column_name, cells)), Counter[str]()
+    for index, name in enumerate(names):
+        if name and seen[name]:
+            if needed is None or name in needed:
+                raise ValueError(f"{place} has two columns named {name!r}: rename one")
+            names[index] = column_name(f"{name}.{seen[name]}")  # as pandas numbers them
+        seen[name] += 1
     return names
 
 

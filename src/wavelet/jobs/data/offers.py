@@ -24,7 +24,7 @@ from wavelet.jobs.data.splits import are_splits
 from wavelet.jobs.data.values import Record, as_number, has_roles, is_blank, is_messages, spread
 
 _MAX_FIELDS = 30
-_MAX_DEPTH = 4
+_MAX_DEPTH = 7  # where Label Studio keeps its labels
 _MAX_CHARACTERS_SHOWN = 60
 _MIN_SHARE_FILLED = 0.1  # a field that fewer rows have is a remark
 _ANSWER_NAMES = (*names.ANSWER_COLUMNS, "answers", "summary", "reply", "solution", "target")

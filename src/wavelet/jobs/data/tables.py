@@ -344,7 +344,9 @@ def _is_bare_name(cell: str) -> bool:
 def _records(lines: Sequence[str], start: int, delimiter: str, wanted: Wanted, *, has_header: bool) -> Iterator[Record]:
     rows = _rows(lines, start, delimiter)
     if has_header:
-        header = column_names(next(rows)[1], f"line {start + 1}")
+        first, *others = next(rows)[1]
+        index_name = "Unnamed: 0" if wanted.keeps_ids else ""  # as pandas calls it, so that --id-column can name it
+        header = column_names([first or index_name, *others], f"line {start + 1}", wanted.needed)
     else:
         header = [str(number) for number, _ in enumerate(next(_rows(lines, start, delimiter))[1], 1)]
     width = max(index for index, name in enumerate(header, 1) if name)

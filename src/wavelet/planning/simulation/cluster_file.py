@@ -17,6 +17,7 @@ from wavelet.planning.simulation.layers import SHARED, Layers
 from wavelet.waves.memory.profile import Contention
 
 _MB = 2**20
+_EXAMPLE = 'Under [cluster], write entries such as hosts = 4, bandwidth = "1 Gbit/s" and latency = "5 ms"'
 _Numbers = Annotated[tuple[float, ...], Meta(min_length=1)]
 
 
@@ -102,7 +103,7 @@ def parse_cluster(text: str) -> ClusterFile:
         document = toml.decode(text, type=_Document)
     except DecodeError as error:
         hint = '; replace typographic quotes by plain ones (")' if re.search("= *[“”„‘’]", text) else ""
-        raise ValueError(f"this is no cluster in TOML: {error}{hint}") from error
+        raise ValueError(f"this is no cluster in TOML: {error}{hint}. {_EXAMPLE}") from error
     cluster, model = document.cluster, document.model
     return ClusterFile(
         _cluster(cluster), cluster.bucket_mb * _MB, _layers(model) if model else None, model.name if model else ""

@@ -6,7 +6,6 @@ import sys
 import tempfile
 import warnings
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
 from typing import Any, NamedTuple
@@ -45,13 +44,16 @@ class SavedRun(NamedTuple):
 
 def saved_run(folder: Path, resume: int | str) -> SavedRun | None:
     """Describe the checkpoint that the run will resume, or return None if there is none."""
-    # `Saver.begin` reports a checkpoint that is missing or damaged.
-    with suppress(ValueError, CheckpointError), warnings.catch_warnings(), Checkpoints(folder) as checkpoints:
-        warnings.simplefilter("ignore", CheckpointWarning)
-        saved = checkpoints.load(resume if isinstance(resume, int) else None).values.get("run", {})
-        num_groups = int(saved.get(_GROUPS, 1))  # up to 0.6.0, a pretrained model had one
-        return SavedRun(num_groups, DataRules(**saved.get(_RULES, {})), saved.get(_ENCODING))
-    return None
+    try:
+        with warnings.catch_warnings(), Checkpoints(folder) as checkpoints:
+            warnings.simplefilter("ignore", CheckpointWarning)
+            saved = checkpoints.load(resume if isinstance(resume, int) else None).values.get("run", {})
+    except (ValueError, CheckpointError) as error:
+        if isinstance(resume, int):
+            raise CommandError(str(error)) from error
+        return None  # `Saver.begin` starts afresh, or reports that all checkpoints are damaged.
+    num_groups = int(saved.get(_GROUPS, 1))  # up to 0.6.0, a pretrained model had one
+    return SavedRun(num_groups, DataRules(**saved.get(_RULES, {})), saved.get(_ENCODING))
 
 
 class Saver:
