@@ -58,6 +58,7 @@ SECTIONS = {
     "images-ingredients": "benchmarks/speed/images/ingredients.py",
     "optimize-speed": "benchmarks/speed/optimize/run.py DATA --rounds 4",
     "optimize-overhead": "benchmarks/overhead/optimize/run.py DATA",
+    "ways_in": "benchmarks/speed/ways_in/run.py DATA",
     "evaluation": "benchmarks/speed/evaluation/run.py DATA",
     **{
         f"whole_runs-{case}": f"benchmarks/speed/whole_runs/run.py DATA --cases {case}"

@@ -5,7 +5,7 @@ python benchmarks/speed/images/run.py --cases trainer lightning ddp   # ResNet-1
 python benchmarks/speed/images/run.py --cases                         # print the stored results
 
 Each system gets a fresh process and the same batches, and they take turns. The first turn has the warm-up or the
-compilation, and is no round. All peers have the pool allocator and fused SGD.
+compilation, and is no round. All peers have the pool allocator, fused SGD and the fastest products that do not round.
 
 On a processor with units for bfloat16, the systems of an own loop then take turns again under bf16 autocast, for a
 second table.
@@ -30,7 +30,8 @@ import wavelet
 from wavelet.devices.allocator import install_pool
 from wavelet.tools.bench.bf16 import is_bf16_fast
 from wavelet.tools.bench.ddp import wrap_in_ddp
-from wavelet.tools.bench.paired.building import build_loop
+from wavelet.tools.bench.matmul_precision import use_fastest_precision
+from wavelet.tools.bench.paired.building import NUM_TRIAL_BATCHES, build_loop
 from wavelet.tools.bench.paired.named_loops import LOOPS
 from wavelet.tools.bench.scripts import print_markdown, spread
 
@@ -70,6 +71,8 @@ def own_loop(side: TrainerSide, job: ImageJob, autocast: torch.dtype | None = No
     else:
         run = job.batches(side.steps)
     training = wavelet.Job(model, sgd(model), job.loss, [], samples_per_batch=job.batch_size, autocast=autocast)
+    if side.name in PEERS:
+        use_fastest_precision(training, list(job.batches(1 + NUM_TRIAL_BATCHES)))
     side.run(build_loop(LOOP_OF[side.name], training), run)
 
 

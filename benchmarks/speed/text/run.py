@@ -4,7 +4,8 @@ python benchmarks/speed/text/run.py [DATA] [--cases minilm lora] [--rounds 6]
 
 DATA holds the data files. Without it, the script prints the stored results. Each system gets a fresh process and the
 same batches, and they take turns step by step. The first two steps have the warm-up or the compilation, and are no
-round. All peers have fused AdamW and the pool allocator, and must reproduce the loss of the whole batch.
+round. All peers have fused AdamW, the pool allocator and the fastest products that do not round, and must reproduce the
+loss of the whole batch. The compiled peer also sorts or flattens, whichever is faster without compiling.
 
 On a processor with units for bfloat16, all systems then take turns again under bf16 autocast, for a second table.
 """
@@ -28,9 +29,11 @@ from wavelet.devices.allocator import install_pool
 from wavelet.jobs import FineTuning, Job, load, suite
 from wavelet.jobs.objectives import Batch
 from wavelet.tools.bench.bf16 import in_bf16, is_bf16_fast
+from wavelet.tools.bench.matmul_precision import use_fastest_precision
 from wavelet.tools.bench.paired.building import NUM_TRIAL_BATCHES, build_loop, choose_num_parts
 from wavelet.tools.bench.paired.named_loops import LOOPS
 from wavelet.tools.bench.paired.sorting import Parts, PartsLoop, part_counts, whole
+from wavelet.tools.report.meters import seconds_of
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
@@ -51,7 +54,12 @@ from helpers.trainer_sides import TrainerSide, run_sides
 
 SORTED, COMPILED, FLATTENED = "Sorted", "Compiled", "Flattened"
 PEERS = SORTED, COMPILED, FLATTENED
-LOOP_OF = {**COMMON_LOOPS, SORTED: LOOPS["sorted"], COMPILED: LOOPS["compiled"], FLATTENED: LOOPS["tuned"]}
+LOOP_OF = {
+    **COMMON_LOOPS,
+    SORTED: LOOPS["sorted"],
+    COMPILED: replace(LOOPS["sorted"], is_compiled=True),
+    FLATTENED: LOOPS["tuned"],
+}
 LARGE_LORA = "lora-0.5b"
 CAUSAL = "distilgpt2", "completion", "document-lm", "lora", "chat", LARGE_LORA
 CONTRASTIVE = "contrastive", "retrieval"
@@ -85,23 +93,33 @@ def flattened(batch: Batch) -> Parts:
 
 
 def choose_peers(case: str, data: str, bf16: bool) -> dict[str, Any]:
-    """The worker that finds the fastest number of parts, and whether the model takes a flattened batch."""
+    """The worker that finds the fastest precision and number of parts, and whether flattening is faster still."""
     job, run = job_and_batches(case, data, is_tuned=True)
     job = in_bf16(job) if bf16 else job
-    batches = list(itertools.islice(run, 1 + NUM_TRIAL_BATCHES))
+    first, *timed = batches = list(itertools.islice(run, 1 + NUM_TRIAL_BATCHES))
+    use_fastest_precision(job, batches)
     count, seconds = choose_num_parts(job, OTHER_COUNTS.get(case) or part_counts(job), batches)
-    flattens = case in CAUSAL and PartsLoop(job, flattened).has_loss_of(job, batches[0])
-    return {"parts": count, "seconds": seconds, "flattens": flattens}
+    flat_loop = PartsLoop(job, flattened)
+    flattens = case in CAUSAL and flat_loop.has_loss_of(job, first)
+    is_flat_faster = flattens and seconds_of(lambda: list(map(flat_loop.step, timed))) < sum(seconds[count])
+    chosen = {"precision": torch.get_float32_matmul_precision(), "parts": count, "seconds": seconds}
+    return {**chosen, "flattens": flattens, "compiles_flattened": is_flat_faster}
 
 
-def train(side: dict[str, Any], case: str, count: int, bf16: bool) -> None:
+def train(side: dict[str, Any], case: str, chosen: dict[str, Any], bf16: bool) -> None:
     """The worker of one system."""
     turns = TrainerSide.begin(side)
     job, run = job_and_batches(case, turns.data, is_tuned=turns.name in PEERS)
     job = replace(job, autocast=autocast_of(turns.name, bf16=bf16))
-    loop = build_loop(LOOP_OF[turns.name], job, num_parts=count, dynamic=True)
-    # The flattened loop keeps the optimizer that the tuned one has fused.
-    turns.run(PartsLoop(job, flattened) if turns.name == FLATTENED else loop, run)
+    if turns.name in PEERS:
+        torch.set_float32_matmul_precision(chosen["precision"])
+    # A flattened loop keeps the optimizer that this one has fused.
+    loop = build_loop(LOOP_OF[turns.name], job, num_parts=chosen["parts"], dynamic=True)
+    if turns.name == FLATTENED:
+        loop = PartsLoop(job, flattened)
+    elif turns.name == COMPILED and chosen["compiles_flattened"]:
+        loop = PartsLoop(replace(job, model=torch.compile(job.model, dynamic=True)), flattened)
+    turns.run(loop, run)
 
 
 def measure(case: str, data: Path, rounds: int) -> dict[str, Any]:
@@ -123,7 +141,7 @@ def compare(case: str, data: Path, rounds: int, *, bf16: bool) -> dict[str, Any]
             del sources[SORTED]
     per_round = 1 if case == LARGE_LORA else suite.JOBS[case].steps
     num_turns = FIRST_STEPS + rounds * per_round
-    reports = run_sides(train, sources, data, num_turns, 1, case=case, count=chosen["parts"], bf16=bf16)
+    reports = run_sides(train, sources, data, num_turns, 1, case=case, chosen=chosen, bf16=bf16)
     systems = {
         name: summary_of(turns, first_turns=FIRST_STEPS, turns_per_round=per_round) for name, turns in reports.items()
     }

@@ -17,7 +17,7 @@ import platform
 import sys
 import threading
 import weakref
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
@@ -37,7 +37,6 @@ _library: ctypes.CDLL | None = None
 _lock = threading.RLock()
 _users: set[object] = set()
 _PROCESS = object()
-_HUGE_PAGE, _MADV_COLLAPSE = 2**21, 25
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
 
 
@@ -86,14 +85,13 @@ class MemoryReuse:
         self._user, self._is_started = object(), False
         self.stop = weakref.finalize(self, _leave_pool, self._user)
 
-    def start(self, weights: Iterable[torch.Tensor] = ()) -> None:
+    def start(self) -> None:
         """Use the pool, or tune glibc where it cannot be built, unless the user has chosen an allocator."""
         if self._is_started:
             return
         self._is_started = True
         if VARIABLE in os.environ or allocator_in_use() in _KNOWN:
             return
-        _use_huge_pages(weights)
         try:
             _use_pool(self._user)
         except PoolUnavailable as error:
@@ -101,29 +99,6 @@ class MemoryReuse:
             if standard_allocator() == "glibc":  # one heap for all threads, which keeps what is freed
                 for option, value in ((_M_ARENA_MAX, 1), (_M_MMAP_THRESHOLD, 2**25), (_M_TRIM_THRESHOLD, 2**29)):
                     ctypes.CDLL(None).mallopt(option, value)
-
-
-def _use_huge_pages(tensors: Iterable[torch.Tensor]) -> None:
-    """Ask Linux to back the parameters that were allocated before the pool with huge pages, at the same addresses.
-
-    Every microbatch reads all weights, so their TLB misses count several times per step. A refusal does no harm.
-    """
-    plain = (
-        tensor
-        for tensor in tensors
-        if type(tensor) is torch.nn.Parameter and tensor.is_cpu and tensor.layout == torch.strided
-    )
-    spans: list[list[int]] = []
-    for start, size in sorted((tensor.data_ptr(), tensor.nbytes) for tensor in plain):
-        if spans and start - spans[-1][1] < _HUGE_PAGE // 4:
-            spans[-1][1] = max(spans[-1][1], start + size)
-        else:
-            spans.append([start, start + size])
-    if sys.platform.startswith("linux"):
-        advise = ctypes.CDLL(None).madvise
-        for start, end in spans:
-            for page in range(-(-start // _HUGE_PAGE), end // _HUGE_PAGE):
-                advise(ctypes.c_void_p(page * _HUGE_PAGE), ctypes.c_size_t(_HUGE_PAGE), _MADV_COLLAPSE)
 
 
 def _use_pool(user: object) -> None:

@@ -148,16 +148,19 @@ def mean_of_first_losses(dtype):
 
 def test_advise_reports_the_losses_and_keeps_its_advice_on_float32_apart(succeeds, monkeypatch):
     compare, rates = autotune.compare, {"plain": 1.0, 1: 1.0, 2: 1.0, "plain-bf16": 2.0, "default-bf16": 1.9}
+    rates["plain loop, medium"] = 1.5
     monkeypatch.setattr(autotune, "compare", lambda *given: {system: rates[system] for system in compare(*given)})
     document, printed = succeeds("advise", *ADVISE)
     exact, rounded = mean_of_first_losses(None), mean_of_first_losses(torch.bfloat16)
     assert exact < MARK < rounded
     assert {system["system"]: system["loss"] for system in document["systems"]} == pytest.approx(
-        dict.fromkeys(("ordinary loop", "one wave", "two waves"), exact)
+        dict.fromkeys(("ordinary loop", "plain loop, medium", "one wave", "two waves"), exact)
         | dict.fromkeys(("plain loop, bf16", "default, bf16"), rounded),
         rel=1e-4,
     )
     assert (document["use"], document["gain"]) == ("plain", 1.0)
+    assert '("medium") alone gives 1.50 ×, and does not round here. Wavelet is no faster' in document["advice"]
+    assert torch.get_float32_matmul_precision() == "highest"
     assert document["bf16_advice"] in printed
     assert "bf16 changes the arithmetic" in document["bf16_advice"]
     assert f"{rounded:.4g} in bf16 and {exact:.4g} in float32" in document["bf16_advice"]

@@ -96,7 +96,7 @@ class Runner:
         if is_large or self.chooser.may_split or self.model.is_stale():
             self.model.refresh()
         if is_large and self.model.device.type == "cpu":
-            self._reuse.start(self.model.parameters)
+            self._reuse.start()
             if self.fast_path.switches is not None:
                 self._advice.give()
 

@@ -41,7 +41,9 @@ if TYPE_CHECKING:
 NAMES = {"plain": "ordinary loop", 1: "one wave", 2: "two waves"}
 """The systems, as the JSON names them. The default has one wave."""
 _BF16_NAMES = {"plain-bf16": "plain loop, bf16", "default-bf16": "default, bf16"}
-_ROWS: dict[Any, str] = {"plain": "plain loop", 1: "default", 2: "two waves", **_BF16_NAMES}
+_MEDIUM = "plain loop, medium"
+"""The plain loop under ``torch.set_float32_matmul_precision("medium")``."""
+_ROWS: dict[Any, str] = {"plain": "plain loop", _MEDIUM: _MEDIUM, 1: "default", 2: "two waves", **_BF16_NAMES}
 WORTH_IT = 1.03
 """The smallest speedup that such a short comparison can tell from noise."""
 
@@ -70,7 +72,8 @@ def advise(
     matters only for the asynchronous ones.
 
     On a processor with units for bfloat16, the plain loop and the default also train a float32 job under bf16 autocast.
-    That changes the arithmetic, so the table then has each system's loss, and the advice on bf16 stands apart.
+    That changes the arithmetic, so the table then has each system's loss, and the advice on bf16 stands apart. With
+    AVX-512 BF16, the plain loop also runs with the matmul precision "medium", which does not round there.
 
     Under torchrun the command measures the link's bandwidth and latency. It then trains from the same weights with no
     exchange, the default, bf16 gradients, predicted, neighbour, LocalSGD and DreamDDP. The period of the last two is
@@ -110,11 +113,13 @@ def advise(
 
         pays_from, more = _try_larger_batches(loaded, seconds, load)
         sentence += more
+    if _MEDIUM in rates:
+        sentence += judge_medium(rates[_MEDIUM] / rates["plain"], gain)
     stable_rates, title = _largest_rates(loaded)
     tradeoff = measure_tradeoff(loaded, first_batches(loaded, 1)[0])
     if target:
         ran = {system: str(schedule) for system, schedule in schedules.items()}
-        names = NAMES | _BF16_NAMES
+        names = _ROWS | NAMES
         systems = [
             {
                 "system": names[system],
@@ -158,15 +163,17 @@ class _Comparison(NamedTuple):
 def _compare(job: Job, seconds: float) -> _Comparison:
     """Measure the systems in `NAMES`, and beside them those in bf16 where that may be faster."""
     from wavelet.tools.bench.bf16 import is_bf16_fast, is_in_float32
+    from wavelet.tools.bench.matmul_precision import medium_keeps_float32
     from wavelet.tools.cli.advise_bf16 import FirstLosses, judge_bf16, why_not_bf16
 
     if not (is_bf16_fast(next(job.model.parameters()).device.type) and is_in_float32(job)):
         return _Comparison(*_measure(job, seconds), {}, None)
+    in_float32 = [system for system in _ROWS if system in NAMES or (system == _MEDIUM and medium_keeps_float32(job))]
     if reason := why_not_bf16(job):
-        return _Comparison(*_measure(job, seconds), {}, reason)
+        return _Comparison(*_measure(job, seconds, in_float32), {}, reason)
     noted = FirstLosses()
-    rates, schedules = _measure(job, seconds, tuple(_ROWS), noted)
-    _, best_float32, _ = judge(rates, schedules)
+    rates, schedules = _measure(job, seconds, [*in_float32, *_BF16_NAMES], noted)
+    best_float32 = max(judge(rates, schedules)[1], rates.get(_MEDIUM, 0) / rates["plain"])
     gains = rates["plain-bf16"] / rates["plain"], rates["default-bf16"] / rates["plain"]
     advice = judge_bf16(gains, noted.means(), schedules["default-bf16"], best_float32=best_float32, worth_it=WORTH_IT)
     return _Comparison(rates, schedules, noted.means(), advice)
@@ -233,6 +240,16 @@ def judge(rates: dict[Any, float], schedules: dict[Any, Schedule]) -> tuple[Any,
     return 1, one, f"Use the default: {ran}."
 
 
+def judge_medium(medium: float, advised: float) -> str:
+    """Return a sentence on the matmul precision, if it gains. Both speeds are relative to the plain loop."""
+    if medium < WORTH_IT:
+        return ""
+    finding = f' torch.set_float32_matmul_precision("medium") alone gives {medium:.2f} ×, and does not round here'
+    if advised >= WORTH_IT * medium:
+        return f"{finding}. Wavelet has {advised / medium:.2f} × that speed."
+    return f"{finding}. Wavelet is no faster than that, so the plain loop with that line will do."
+
+
 def _measure(
     job: Job, seconds: float, systems: Sequence[Any] = tuple(NAMES), losses: FirstLosses | None = None
 ) -> tuple[dict[Any, float], dict[Any, Schedule]]:
@@ -272,6 +289,7 @@ def _systems(job: Job, schedules: dict[Any, Schedule]) -> dict[Any, Any]:
 
     from wavelet.jobs.loops import PlainLoop, WavesLoop
     from wavelet.tools.bench.bf16 import in_bf16
+    from wavelet.tools.bench.matmul_precision import MEDIUM, matmul_precision
 
     def on(system: Any, model: Any, optimizer: Any) -> Job:
         copied = dataclasses.replace(job, model=model, optimizer=optimizer, scheduler=None)
@@ -281,6 +299,11 @@ def _systems(job: Job, schedules: dict[Any, Schedule]) -> dict[Any, Any]:
         return PlainLoop(on(system, model, optimizer))
 
     @contextmanager
+    def medium(model: Any, optimizer: Any) -> Iterator[PlainLoop]:
+        with matmul_precision(MEDIUM):
+            yield plain(_MEDIUM, model, optimizer)
+
+    @contextmanager
     def engine(system: Any, model: Any, optimizer: Any, **options: Any) -> Iterator[WavesLoop]:
         with WavesLoop(on(system, model, optimizer), **options) as loop:
             yield loop
@@ -288,6 +311,7 @@ def _systems(job: Job, schedules: dict[Any, Schedule]) -> dict[Any, Any]:
 
     return {
         "plain": partial(plain, "plain"),
+        _MEDIUM: medium,
         1: partial(engine, 1),
         2: partial(engine, 2, **LOOPS["two-waves"].options),
         "plain-bf16": partial(plain, "plain-bf16"),

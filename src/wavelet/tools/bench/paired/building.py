@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -22,7 +23,8 @@ NUM_TRIAL_BATCHES = 3
 def build_loop(named: NamedLoop, job: Job, *, num_parts: int = 1, dynamic: bool | None = None) -> Loop:
     """Return the loop, and tune the job's model and optimizer in place as it asks.
 
-    The caller chooses the allocator and the job's autocast, since both also apply outside the loop.
+    The caller chooses the allocator, the precision of products and the job's autocast, since they also apply outside
+    the loop.
 
     Args:
         num_parts: The number of parts into which the sorted loop divides a batch.
@@ -34,9 +36,9 @@ def build_loop(named: NamedLoop, job: Job, *, num_parts: int = 1, dynamic: bool 
         for group in job.optimizer.param_groups:
             if "fused" in group:
                 group.update(fused=True, foreach=None)
-    if named.technique == "sorted":
-        return sorted_loop(job, num_parts)
     model: Any = torch.compile(job.model, dynamic=dynamic) if named.is_compiled else job.model
+    if named.technique == "sorted":
+        return sorted_loop(replace(job, model=model), num_parts)
     if named.technique == "channels-last":
         model.to(memory_format=torch.channels_last)
         return _ChannelsLastLoop(job, model=model)

@@ -15,8 +15,8 @@ class NamedLoop:
     """A way to train a job on one device.
 
     Args:
-        kind: ``written`` is the plain loop as written, ``tuned`` adds a fused optimizer and the pool allocator to it,
-            and ``engine`` is Wavelet.
+        kind: ``written`` is the plain loop as written, ``tuned`` adds a fused optimizer, the pool allocator and the
+            fastest unrounded products to it, and ``engine`` is Wavelet.
         technique: What a tuned loop does by hand with its batches. ``sorted`` divides each into trimmed parts, and
             ``grouped`` gets other batches, of texts of similar length. ``channels-last`` also converts the model.
         options: The arguments of Wavelet's engine.

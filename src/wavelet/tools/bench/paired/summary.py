@@ -16,7 +16,7 @@ from wavelet.tools.bench.turns import Spread, speedups
 
 
 class Gain(NamedTuple):
-    """The speed of one row relative to another. It is printed only if it has a title."""
+    """The speed of one row relative to another."""
 
     row: str
     baseline: str

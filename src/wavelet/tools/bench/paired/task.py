@@ -36,6 +36,7 @@ class RowTotals(TypedDict):
     """What a row reports after its last round."""
 
     allocator: str
+    matmul_precision: str
     threads: int
     schedule: str | None
     warmup_seconds: float
