@@ -1,5 +1,6 @@
 """The command `wavelet`, also `python -m wavelet`."""
 
+import gc
 import sys
 
 
@@ -18,7 +19,12 @@ def main() -> None:
         sys.exit(2)
     from wavelet.tools.cli.app import run
 
-    sys.exit(run())
+    code = run()
+    # Collecting the objects of torch and transformers at exit takes over a second. Other commands may have run a job
+    # file, whose objects must be finalized as usual.
+    if sys.argv[1:2] in (["evaluate"], ["predict"]):
+        gc.freeze()
+    sys.exit(code)
 
 
 if __name__ == "__main__":

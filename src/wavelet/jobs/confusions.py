@@ -1,4 +1,7 @@
-"""Counts how a classifier's predictions differ from the labels, and derives its metrics from those counts."""
+"""Counts how a classifier's predictions differ from the labels, and derives its metrics from those counts.
+
+scikit-learn has these metrics, but importing it would add more than a second to each command.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from typing import NamedTuple
 
 
 class ClassScore(NamedTuple):
-    """The metrics of one class. A ratio with nothing to divide by is 0."""
+    """The metrics of one class. A ratio with nothing to divide by is 0, as in scikit-learn."""
 
     label: str
     examples: int
@@ -43,15 +46,13 @@ class ConfusionMatrix:
 
     def class_scores(self) -> list[ClassScore]:
         """Return the metrics of each class that occurs, beginning with the lowest F1."""
-        from sklearn.metrics import precision_recall_fscore_support
-
-        names = sorted({name for pair in self.counts for name in pair})
-        labels, predictions = zip(*self.counts, strict=True)
-        columns = precision_recall_fscore_support(
-            labels, predictions, labels=names, sample_weight=list(self.counts.values()), zero_division=0
-        )
-        rows = zip(names, *(column.tolist() for column in columns), strict=True)
-        scores = [ClassScore(name, int(size), precision, recall, f1) for name, precision, recall, f1, size in rows]
+        labels, predictions = self._totals()
+        scores = []
+        for name in labels.keys() | predictions.keys():
+            num_right = self.counts[name, name]
+            precision, recall = num_right / (predictions[name] or 1), num_right / (labels[name] or 1)
+            f1 = 2 * num_right / (labels[name] + predictions[name])
+            scores.append(ClassScore(name, labels[name], precision, recall, f1))
         return sorted(scores, key=lambda score: (score.f1, -score.examples, score.label))
 
     def confusions(self) -> list[Confusion]:
@@ -62,9 +63,18 @@ class ConfusionMatrix:
 
     def labels(self) -> Counter[str]:
         """Return the number of examples of each class."""
-        return Counter(label for label, _ in self.counts.elements())
+        return self._totals()[0]
 
     def only_prediction(self) -> str | None:
         """Return the class that every example was taken for, if the labels have several classes."""
-        predictions = {predicted for _, predicted in self.counts}
-        return predictions.pop() if len(predictions) == 1 < len(self.labels()) else None
+        labels, predictions = self._totals()
+        return next(iter(predictions)) if len(predictions) == 1 < len(labels) else None
+
+    def _totals(self) -> tuple[Counter[str], Counter[str]]:
+        """Return how often each class is the label, and how often it is the prediction."""
+        labels: Counter[str] = Counter()
+        predictions: Counter[str] = Counter()
+        for (label, predicted), count in self.counts.items():
+            labels[label] += count
+            predictions[predicted] += count
+        return labels, predictions

@@ -50,9 +50,9 @@ class Adopter:
         if not weights:  # such as a loss, a metric or a transform
             self._adopted[model] = None
             return
-        if weights[0].is_cpu:  # first, since weights that leave their file are copied sooner into the pool's huge pages
-            install_from_environment()
-            self._reuse.start()
         adopted = new_state(model, self._switches), _COMPILED if has_compiled_parts(model) else ""
         for module in model.modules():
             self._adopted[module] = None if next(module.parameters(), None) is None else adopted
+        if weights[0].is_cpu:
+            install_from_environment()
+            self._reuse.start()
