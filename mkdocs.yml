@@ -9,13 +9,13 @@ nav:
 - Getting started:
   - Overview: README.md
   - Installation: installation.md
-  - One line in your loop: optimize.md
   - Scripts without edits: launcher.md
+  - One line in your loop: optimize.md
+- Guides:
   - Training loop: guide.md
   - Examples: examples/README.md
   - The guarantee: guarantee.md
   - Alternatives: alternatives.md
-- Guides:
   - Fine-tuning without code: fine-tuning.md
   - Evaluation: evaluation.md
   - Images: images.md
@@ -43,7 +43,6 @@ nav:
   - Index of the papers: papers.md
   - Slow networks: strategies.md
   - Asynchronous rules: update-rules.md
-  - Research benchmarks: related.md
 - Releases:
   - Changelog: CHANGELOG.md
   - Upgrading: upgrading.md

@@ -1,6 +1,6 @@
 """Compares the asynchronous rules' bits with those of 0.5.0: ``python -m tests.compat.bits``.
 
-`docs/upgrading.md` promises that ``microbatches=1`` gives them. Bits depend on the processor, so no recording can show
+The changelog promises that ``microbatches=1`` gives them. Bits depend on the processor, so no recording can show
 that. Both sources train here, on one rank and on two.
 """
 

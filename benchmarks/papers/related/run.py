@@ -1,4 +1,4 @@
-"""Measures the related systems on the problems that they were designed for. docs/related.md explains the results.
+"""Measures the related systems on the problems that they were designed for. README.md explains the results.
 
     python benchmarks/papers/related/run.py FOLDER
     python benchmarks/papers/related/run.py FOLDER --cases gossip biased osdp

@@ -29,7 +29,7 @@ from wavelet.devices.allocator import install_pool
 from wavelet.jobs import FineTuning, Job, load, suite
 from wavelet.jobs.objectives import Batch
 from wavelet.tools.bench.bf16 import in_bf16, is_bf16_fast
-from wavelet.tools.bench.matmul_precision import use_fastest_precision
+from wavelet.tools.bench.matmul_precision import fastest_precision, matmul_precision
 from wavelet.tools.bench.paired.building import NUM_TRIAL_BATCHES, build_loop, choose_num_parts
 from wavelet.tools.bench.paired.named_loops import LOOPS
 from wavelet.tools.bench.paired.sorting import Parts, PartsLoop, part_counts, whole
@@ -97,12 +97,12 @@ def choose_peers(case: str, data: str, bf16: bool) -> dict[str, Any]:
     job, run = job_and_batches(case, data, is_tuned=True)
     job = in_bf16(job) if bf16 else job
     first, *timed = batches = list(itertools.islice(run, 1 + NUM_TRIAL_BATCHES))
-    use_fastest_precision(job, batches)
-    count, seconds = choose_num_parts(job, OTHER_COUNTS.get(case) or part_counts(job), batches)
-    flat_loop = PartsLoop(job, flattened)
-    flattens = case in CAUSAL and flat_loop.has_loss_of(job, first)
-    is_flat_faster = flattens and seconds_of(lambda: list(map(flat_loop.step, timed))) < sum(seconds[count])
-    chosen = {"precision": torch.get_float32_matmul_precision(), "parts": count, "seconds": seconds}
+    flat_loop, precision = PartsLoop(job, flattened), fastest_precision(job, batches)
+    with matmul_precision(precision):
+        count, seconds = choose_num_parts(job, OTHER_COUNTS.get(case) or part_counts(job), batches)
+        flattens = case in CAUSAL and flat_loop.has_loss_of(job, first)
+        is_flat_faster = flattens and seconds_of(lambda: list(map(flat_loop.step, timed))) < sum(seconds[count])
+    chosen = {"precision": precision, "parts": count, "seconds": seconds}
     return {**chosen, "flattens": flattens, "compiles_flattened": is_flat_faster}
 
 
@@ -111,15 +111,14 @@ def train(side: dict[str, Any], case: str, chosen: dict[str, Any], bf16: bool) -
     turns = TrainerSide.begin(side)
     job, run = job_and_batches(case, turns.data, is_tuned=turns.name in PEERS)
     job = replace(job, autocast=autocast_of(turns.name, bf16=bf16))
-    if turns.name in PEERS:
-        torch.set_float32_matmul_precision(chosen["precision"])
     # A flattened loop keeps the optimizer that this one has fused.
     loop = build_loop(LOOP_OF[turns.name], job, num_parts=chosen["parts"], dynamic=True)
     if turns.name == FLATTENED:
         loop = PartsLoop(job, flattened)
     elif turns.name == COMPILED and chosen["compiles_flattened"]:
         loop = PartsLoop(replace(job, model=torch.compile(job.model, dynamic=True)), flattened)
-    turns.run(loop, run)
+    with matmul_precision(chosen["precision"] if turns.name in PEERS else "highest"):
+        turns.run(loop, run)
 
 
 def measure(case: str, data: Path, rounds: int) -> dict[str, Any]:

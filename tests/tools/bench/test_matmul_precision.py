@@ -32,7 +32,6 @@ def test_the_choice(units, autocast, seconds, wanted, monkeypatch):
     monkeypatch.setattr(matmul_precision, "seconds_of", seconds_of)
     model, batches = torch.nn.Linear(2, 2), [torch.ones(1, 2)] * 3
     job = Job(model, torch.optim.SGD(model.parameters()), loss, batches, samples_per_batch=1, autocast=autocast)
-    with matmul_precision.matmul_precision("highest"):
-        matmul_precision.use_fastest_precision(job, batches)
-        assert torch.get_float32_matmul_precision() == wanted
+    assert matmul_precision.fastest_precision(job, batches) == wanted
+    assert torch.get_float32_matmul_precision() == "highest"
     assert model.weight.grad is None

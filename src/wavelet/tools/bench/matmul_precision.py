@@ -39,13 +39,14 @@ def matmul_precision(setting: str) -> Iterator[None]:
         torch.set_float32_matmul_precision(before)
 
 
-def use_fastest_precision(job: Job, batches: Sequence[Any]) -> None:
-    """Time a forward and backward on each batch without and with the setting, and keep the faster for this process.
+def fastest_precision(job: Job, batches: Sequence[Any]) -> str:
+    """Time a forward and backward on each batch without and with the setting, and return the faster precision.
 
     The first batch only warms up. No weight changes.
     """
+    current = torch.get_float32_matmul_precision()
     if not medium_keeps_float32(job):
-        return
+        return current
 
     def compute(setting: str, batch: Any) -> None:
         with matmul_precision(setting):
@@ -53,8 +54,8 @@ def use_fastest_precision(job: Job, batches: Sequence[Any]) -> None:
             torch.autograd.backward(result["loss"] if isinstance(result, Mapping) else result)
         job.model.zero_grad()
 
-    settings = dict.fromkeys((torch.get_float32_matmul_precision(), MEDIUM))
+    settings = dict.fromkeys((current, MEDIUM))
     seconds = take_turns(
         settings, len(batches), lambda setting, turn: seconds_of(lambda: compute(setting, batches[turn]))
     )
-    torch.set_float32_matmul_precision(min(seconds, key=lambda setting: sum(seconds[setting][1:])))
+    return min(seconds, key=lambda setting: sum(seconds[setting][1:]))

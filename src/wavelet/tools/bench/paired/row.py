@@ -24,7 +24,7 @@ from wavelet.jobs.position import LoaderPosition
 from wavelet.jobs.pretrained import PretrainedJob
 from wavelet.tools.bench.bf16 import in_bf16, is_in_float32
 from wavelet.tools.bench.launch import pause
-from wavelet.tools.bench.matmul_precision import use_fastest_precision
+from wavelet.tools.bench.matmul_precision import fastest_precision, matmul_precision
 from wavelet.tools.bench.paired.building import NUM_TRIAL_BATCHES, build_loop, choose_num_parts
 from wavelet.tools.bench.paired.named_loops import LOOPS, NamedLoop
 from wavelet.tools.bench.paired.sorting import can_sort, part_counts
@@ -46,11 +46,17 @@ def run_row(task: PairedTask) -> dict[str, Any]:
     named = LOOPS[task.row]
     job = _load(task, named)
     first, *batches = itertools.islice(LoaderPosition(job.loader), 1 + task.rounds * task.steps)
-    suitable = _suitable_rows(job, batches)
+    precision = torch.get_float32_matmul_precision()
+    if named.kind == "tuned":
+        precision = fastest_precision(job, [first, *batches[:NUM_TRIAL_BATCHES]])
+    with matmul_precision(precision):
+        return _train(task, job, first, batches)
+
+
+def _train(task: PairedTask, job: Job, first: Any, batches: list[Any]) -> dict[str, Any]:
+    named, suitable = LOOPS[task.row], _suitable_rows(job, batches)
     if named.technique == "grouped":
         batches = length_grouped(job.loader, len(batches))
-    if named.kind == "tuned":
-        use_fastest_precision(job, [first, *batches[:NUM_TRIAL_BATCHES]])
     num_parts = 1
     if named.technique == "sorted":
         num_parts, _ = choose_num_parts(job, part_counts(job), [first, *batches[:NUM_TRIAL_BATCHES]])
