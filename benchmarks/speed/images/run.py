@@ -30,7 +30,7 @@ import wavelet
 from wavelet.devices.allocator import install_pool
 from wavelet.tools.bench.bf16 import is_bf16_fast
 from wavelet.tools.bench.ddp import wrap_in_ddp
-from wavelet.tools.bench.matmul_precision import fastest_precision, matmul_precision
+from wavelet.tools.bench.matmul_precision import is_medium_faster, medium_precision
 from wavelet.tools.bench.paired.building import NUM_TRIAL_BATCHES, build_loop
 from wavelet.tools.bench.paired.named_loops import LOOPS
 from wavelet.tools.bench.scripts import print_markdown, spread
@@ -71,9 +71,8 @@ def own_loop(side: TrainerSide, job: ImageJob, autocast: torch.dtype | None = No
     else:
         run = job.batches(side.steps)
     training = wavelet.Job(model, sgd(model), job.loss, [], samples_per_batch=job.batch_size, autocast=autocast)
-    is_peer = side.name in PEERS
-    precision = fastest_precision(training, list(job.batches(1 + NUM_TRIAL_BATCHES))) if is_peer else "highest"
-    with matmul_precision(precision):
+    is_medium = side.name in PEERS and is_medium_faster(training, list(job.batches(1 + NUM_TRIAL_BATCHES)))
+    with medium_precision(is_medium):
         side.run(build_loop(LOOP_OF[side.name], training), run)
 
 

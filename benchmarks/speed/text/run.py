@@ -29,7 +29,7 @@ from wavelet.devices.allocator import install_pool
 from wavelet.jobs import FineTuning, Job, load, suite
 from wavelet.jobs.objectives import Batch
 from wavelet.tools.bench.bf16 import in_bf16, is_bf16_fast
-from wavelet.tools.bench.matmul_precision import fastest_precision, matmul_precision
+from wavelet.tools.bench.matmul_precision import is_medium_faster, medium_precision
 from wavelet.tools.bench.paired.building import NUM_TRIAL_BATCHES, build_loop, choose_num_parts
 from wavelet.tools.bench.paired.named_loops import LOOPS
 from wavelet.tools.bench.paired.sorting import Parts, PartsLoop, part_counts, whole
@@ -97,12 +97,12 @@ def choose_peers(case: str, data: str, bf16: bool) -> dict[str, Any]:
     job, run = job_and_batches(case, data, is_tuned=True)
     job = in_bf16(job) if bf16 else job
     first, *timed = batches = list(itertools.islice(run, 1 + NUM_TRIAL_BATCHES))
-    flat_loop, precision = PartsLoop(job, flattened), fastest_precision(job, batches)
-    with matmul_precision(precision):
+    flat_loop, is_medium = PartsLoop(job, flattened), is_medium_faster(job, batches)
+    with medium_precision(is_medium):
         count, seconds = choose_num_parts(job, OTHER_COUNTS.get(case) or part_counts(job), batches)
         flattens = case in CAUSAL and flat_loop.has_loss_of(job, first)
         is_flat_faster = flattens and seconds_of(lambda: list(map(flat_loop.step, timed))) < sum(seconds[count])
-    chosen = {"precision": precision, "parts": count, "seconds": seconds}
+    chosen = {"is_medium": is_medium, "parts": count, "seconds": seconds}
     return {**chosen, "flattens": flattens, "compiles_flattened": is_flat_faster}
 
 
@@ -117,7 +117,7 @@ def train(side: dict[str, Any], case: str, chosen: dict[str, Any], bf16: bool) -
         loop = PartsLoop(job, flattened)
     elif turns.name == COMPILED and chosen["compiles_flattened"]:
         loop = PartsLoop(replace(job, model=torch.compile(job.model, dynamic=True)), flattened)
-    with matmul_precision(chosen["precision"] if turns.name in PEERS else "highest"):
+    with medium_precision(chosen["is_medium"] and turns.name in PEERS):
         turns.run(loop, run)
 
 

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from tests.support.processors import WITH_AMX, WITH_BF16_VECTORS, imitate
+from tests.support.processors import WITH_AMX, WITH_BF16_VECTORS, imitate, lowered_precision
 from wavelet.jobs import Job
 from wavelet.tools.bench import matmul_precision
 
@@ -11,10 +11,10 @@ from wavelet.tools.bench import matmul_precision
 @pytest.mark.parametrize(
     ("units", "autocast", "seconds", "wanted"),
     [
-        (WITH_BF16_VECTORS, None, 1, "medium"),
-        (WITH_BF16_VECTORS, None, 3, "highest"),
-        (WITH_BF16_VECTORS, torch.bfloat16, 1, "highest"),
-        (WITH_AMX, None, 1, "highest"),
+        (WITH_BF16_VECTORS, None, 1, True),
+        (WITH_BF16_VECTORS, None, 3, False),
+        (WITH_BF16_VECTORS, torch.bfloat16, 1, False),
+        (WITH_AMX, None, 1, False),
     ],
 )
 def test_the_choice(units, autocast, seconds, wanted, monkeypatch):
@@ -32,6 +32,18 @@ def test_the_choice(units, autocast, seconds, wanted, monkeypatch):
     monkeypatch.setattr(matmul_precision, "seconds_of", seconds_of)
     model, batches = torch.nn.Linear(2, 2), [torch.ones(1, 2)] * 3
     job = Job(model, torch.optim.SGD(model.parameters()), loss, batches, samples_per_batch=1, autocast=autocast)
-    assert matmul_precision.fastest_precision(job, batches) == wanted
+    assert matmul_precision.is_medium_faster(job, batches) == wanted
     assert torch.get_float32_matmul_precision() == "highest"
     assert model.weight.grad is None
+
+
+@pytest.mark.skipif(not hasattr(torch.backends, "fp32_precision"), reason="torch 2.8 has only one setting")
+def test_a_job_keeps_a_precision_of_its_own(monkeypatch):
+    imitate(monkeypatch, **WITH_BF16_VECTORS)
+    model = torch.nn.Linear(2, 2)
+    job = Job(
+        model, torch.optim.SGD(model.parameters()), lambda model, batch: model(batch).sum(), [], samples_per_batch=1
+    )
+    with lowered_precision("matmul"):
+        assert not matmul_precision.is_medium_faster(job, [torch.ones(1, 2)] * 3)
+        assert torch.backends.mkldnn.matmul.fp32_precision == "bf16"

@@ -190,6 +190,11 @@ def _float32_setting(family: Family) -> str:
     return "bf16" if is_lowered else "ieee"
 
 
+def has_default_precision() -> bool:
+    """Whether the program has left the precision of float32 products on a CPU as torch sets it."""
+    return _float32_setting("matmul") in ("none", "ieee")
+
+
 def initialize_vector_math() -> None:
     """Let MKL detect the CPU in one thread, before torch first computes a function such as tanh or sqrt in several.
 

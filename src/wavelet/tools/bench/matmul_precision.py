@@ -19,43 +19,43 @@ from wavelet.tools.bench.bf16 import is_in_float32
 from wavelet.tools.bench.turns import take_turns
 from wavelet.tools.report.meters import seconds_of
 
-MEDIUM = "medium"
-
 
 def medium_keeps_float32(job: Job) -> bool:
-    """Whether a job multiplies float32 on a processor that is known not to round it under that setting."""
+    """Whether a job leaves the precision to torch, on a processor that is known not to round under that setting."""
     is_on_cpu = all(weight.is_cpu for weight in job.model.parameters())
-    return is_on_cpu and is_in_float32(job) and processor.current().bf16_units in (Bf16Units.NONE, Bf16Units.AVX512)
+    cannot_round = processor.current().bf16_units in (Bf16Units.NONE, Bf16Units.AVX512)
+    return is_on_cpu and cannot_round and is_in_float32(job) and processor.has_default_precision()
 
 
 @contextmanager
-def matmul_precision(setting: str) -> Iterator[None]:
-    """Set the precision of float32 products for a while."""
-    before = torch.get_float32_matmul_precision()
-    torch.set_float32_matmul_precision(setting)
+def medium_precision(is_wanted: bool = True) -> Iterator[None]:
+    """Apply the setting for a while, to a program that has torch's default."""
+    if not is_wanted:
+        yield
+        return
+    torch.set_float32_matmul_precision("medium")
     try:
         yield
     finally:
-        torch.set_float32_matmul_precision(before)
+        torch.set_float32_matmul_precision("highest")
 
 
-def fastest_precision(job: Job, batches: Sequence[Any]) -> str:
-    """Time a forward and backward on each batch without and with the setting, and return the faster precision.
+def is_medium_faster(job: Job, batches: Sequence[Any]) -> bool:
+    """Time a forward and backward on each batch without and with the setting, if that keeps float32.
 
     The first batch only warms up. No weight changes.
     """
-    current = torch.get_float32_matmul_precision()
-    if not medium_keeps_float32(job):
-        return current
 
-    def compute(setting: str, batch: Any) -> None:
-        with matmul_precision(setting):
+    def compute(is_medium: bool, batch: Any) -> None:
+        with medium_precision(is_medium):
             result = job.loss(job.model, batch)
             torch.autograd.backward(result["loss"] if isinstance(result, Mapping) else result)
         job.model.zero_grad()
 
-    settings = dict.fromkeys((current, MEDIUM))
-    seconds = take_turns(
-        settings, len(batches), lambda setting, turn: seconds_of(lambda: compute(setting, batches[turn]))
-    )
-    return min(seconds, key=lambda setting: sum(seconds[setting][1:]))
+    def measure(is_medium: bool, turn: int) -> float:
+        return seconds_of(lambda: compute(is_medium, batches[turn]))
+
+    if not medium_keeps_float32(job):
+        return False
+    seconds = take_turns((False, True), len(batches), measure)
+    return sum(seconds[True][1:]) < sum(seconds[False][1:])

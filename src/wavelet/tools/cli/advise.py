@@ -289,7 +289,7 @@ def _systems(job: Job, schedules: dict[Any, Schedule]) -> dict[Any, Any]:
 
     from wavelet.jobs.loops import PlainLoop, WavesLoop
     from wavelet.tools.bench.bf16 import in_bf16
-    from wavelet.tools.bench.matmul_precision import MEDIUM, matmul_precision
+    from wavelet.tools.bench.matmul_precision import medium_precision
 
     def on(system: Any, model: Any, optimizer: Any) -> Job:
         copied = dataclasses.replace(job, model=model, optimizer=optimizer, scheduler=None)
@@ -300,7 +300,7 @@ def _systems(job: Job, schedules: dict[Any, Schedule]) -> dict[Any, Any]:
 
     @contextmanager
     def medium(model: Any, optimizer: Any) -> Iterator[PlainLoop]:
-        with matmul_precision(MEDIUM):
+        with medium_precision():
             yield plain(_MEDIUM, model, optimizer)
 
     @contextmanager

@@ -24,7 +24,7 @@ from wavelet.jobs.position import LoaderPosition
 from wavelet.jobs.pretrained import PretrainedJob
 from wavelet.tools.bench.bf16 import in_bf16, is_in_float32
 from wavelet.tools.bench.launch import pause
-from wavelet.tools.bench.matmul_precision import fastest_precision, matmul_precision
+from wavelet.tools.bench.matmul_precision import is_medium_faster, medium_precision
 from wavelet.tools.bench.paired.building import NUM_TRIAL_BATCHES, build_loop, choose_num_parts
 from wavelet.tools.bench.paired.named_loops import LOOPS, NamedLoop
 from wavelet.tools.bench.paired.sorting import can_sort, part_counts
@@ -46,14 +46,12 @@ def run_row(task: PairedTask) -> dict[str, Any]:
     named = LOOPS[task.row]
     job = _load(task, named)
     first, *batches = itertools.islice(LoaderPosition(job.loader), 1 + task.rounds * task.steps)
-    precision = torch.get_float32_matmul_precision()
-    if named.kind == "tuned":
-        precision = fastest_precision(job, [first, *batches[:NUM_TRIAL_BATCHES]])
-    with matmul_precision(precision):
-        return _train(task, job, first, batches)
+    is_medium = named.kind == "tuned" and is_medium_faster(job, [first, *batches[:NUM_TRIAL_BATCHES]])
+    with medium_precision(is_medium):
+        return _train(task, job, first, batches, is_medium=is_medium)
 
 
-def _train(task: PairedTask, job: Job, first: Any, batches: list[Any]) -> dict[str, Any]:
+def _train(task: PairedTask, job: Job, first: Any, batches: list[Any], *, is_medium: bool) -> dict[str, Any]:
     named, suitable = LOOPS[task.row], _suitable_rows(job, batches)
     if named.technique == "grouped":
         batches = length_grouped(job.loader, len(batches))
@@ -75,7 +73,7 @@ def _train(task: PairedTask, job: Job, first: Any, batches: list[Any]) -> dict[s
     validation = task.validation(job)
     totals = RowTotals(
         allocator=allocator,
-        matmul_precision=torch.get_float32_matmul_precision(),
+        has_medium_precision=is_medium,
         threads=torch.get_num_threads(),
         schedule=schedule,
         warmup_seconds=warmup_seconds,

@@ -36,7 +36,7 @@ class RowTotals(TypedDict):
     """What a row reports after its last round."""
 
     allocator: str
-    matmul_precision: str
+    has_medium_precision: bool
     threads: int
     schedule: str | None
     warmup_seconds: float
