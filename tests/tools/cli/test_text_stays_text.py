@@ -91,6 +91,11 @@ def test_an_offered_word_can_be_shown_and_pasted(word):
     assert pasted == word.encode(errors="surrogateescape")
 
 
+def test_powershell_runs_no_part_of_an_offered_word(monkeypatch):
+    monkeypatch.setattr(sys, "platform", "win32")
+    assert [quoted(word) for word in ("5 $", "a `$(b)", "”; b")] == ['"5 $"', '"a ```$(b)"', '"`”; b"']
+
+
 @pytest.mark.parametrize("command", ["evaluate", "predict"])
 def test_cut_texts_are_counted(command, capsys):
     save_classifier("model", ["no", "yes"])

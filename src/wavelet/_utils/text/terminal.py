@@ -61,8 +61,10 @@ def _in_double_quotes(word: str) -> str:
     """Quote a word for Windows.
 
     Backslashes are doubled only before a quote. A doubled quote, unlike an escaped one, suits both cmd.exe and
-    PowerShell.
+    PowerShell. Where PowerShell would run a part of the word, it gets that shell's escapes, which cmd.exe passes on.
     """
+    if re.search(r"\$\(|[`“”„]", word):
+        word = re.sub(r"[$`“”„]", r"`\g<0>", word)
     escaped = re.sub(r'(\\+)(?="|\Z)', r"\1\1", word).replace('"', '""')
     return f'"{escaped}"'
 
