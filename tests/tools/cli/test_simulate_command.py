@@ -193,4 +193,5 @@ def test_fields_and_entries_are_documented():
 
     jobs, page = ((ROOT / "docs" / name).read_text(encoding="utf-8") for name in ("jobs.md", "strategies.md"))
     assert not [field.name for field in fields(Outcome) if f"`{field.name}`" not in jobs]
-    assert not [name for name in (*cluster_file._CLUSTER, *cluster_file._MODEL) if f"`{name}`" not in page]
+    entries = *cluster_file._ClusterTable.__struct_fields__, *cluster_file._ModelTable.__struct_fields__
+    assert not [name for name in entries if f"`{name}`" not in page]

@@ -43,7 +43,7 @@ NAMES = {"plain": "ordinary loop", 1: "one wave", 2: "two waves"}
 _BF16_NAMES = {"plain-bf16": "plain loop, bf16", "default-bf16": "default, bf16"}
 _MEDIUM = "plain loop, medium"
 """The plain loop under ``torch.set_float32_matmul_precision("medium")``."""
-_ROWS: dict[Any, str] = {"plain": "plain loop", _MEDIUM: _MEDIUM, 1: "default", 2: "two waves", **_BF16_NAMES}
+_ROWS: dict[Any, str] = {"plain": "plain loop", 1: "default", 2: "two waves", _MEDIUM: _MEDIUM, **_BF16_NAMES}
 WORTH_IT = 1.03
 """The smallest speedup that such a short comparison can tell from noise."""
 
@@ -311,9 +311,9 @@ def _systems(job: Job, schedules: dict[Any, Schedule]) -> dict[Any, Any]:
 
     return {
         "plain": partial(plain, "plain"),
-        _MEDIUM: medium,
         1: partial(engine, 1),
         2: partial(engine, 2, **LOOPS["two-waves"].options),
+        _MEDIUM: medium,
         "plain-bf16": partial(plain, "plain-bf16"),
         "default-bf16": partial(engine, "default-bf16"),
     }
