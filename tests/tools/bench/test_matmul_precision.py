@@ -37,6 +37,24 @@ def test_the_choice(units, autocast, seconds, wanted, monkeypatch):
     assert model.weight.grad is None
 
 
+def test_the_trial_leaves_no_trace(monkeypatch):
+    imitate(monkeypatch, **WITH_BF16_VECTORS)
+    model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.BatchNorm1d(2), torch.nn.Dropout())
+    batches = [{"x": torch.randn(4, 2)} for _ in range(3)]
+    job = Job(
+        model,
+        torch.optim.SGD(model.parameters()),
+        lambda model, batch: model(batch.pop("x")).sum(),
+        [],
+        samples_per_batch=4,
+    )
+    random_state = torch.get_rng_state()
+    matmul_precision.is_medium_faster(job, batches)
+    assert all(batches)
+    assert model[1].num_batches_tracked == 0
+    assert torch.equal(torch.get_rng_state(), random_state)
+
+
 @pytest.mark.skipif(not hasattr(torch.backends, "fp32_precision"), reason="torch 2.8 has only one setting")
 def test_a_job_keeps_a_precision_of_its_own(monkeypatch):
     imitate(monkeypatch, **WITH_BF16_VECTORS)

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from copy import deepcopy
+from functools import partial
 from typing import Any
 
 import torch
@@ -29,21 +31,22 @@ def medium_keeps_float32(job: Job) -> bool:
 
 @contextmanager
 def medium_precision(is_wanted: bool = True) -> Iterator[None]:
-    """Apply the setting for a while, to a program that has torch's default."""
+    """Apply the setting for a while."""
     if not is_wanted:
         yield
         return
+    earlier = torch.get_float32_matmul_precision()
     torch.set_float32_matmul_precision("medium")
     try:
         yield
     finally:
-        torch.set_float32_matmul_precision("highest")
+        torch.set_float32_matmul_precision(earlier)
 
 
 def is_medium_faster(job: Job, batches: Sequence[Any]) -> bool:
     """Time a forward and backward on each batch without and with the setting, if that keeps float32.
 
-    The first batch only warms up. No weight changes.
+    The first batch only warms up. The batches, the weights, the buffers and the random state stay as they are.
     """
 
     def compute(is_medium: bool, batch: Any) -> None:
@@ -53,9 +56,13 @@ def is_medium_faster(job: Job, batches: Sequence[Any]) -> bool:
         job.model.zero_grad()
 
     def measure(is_medium: bool, turn: int) -> float:
-        return seconds_of(lambda: compute(is_medium, batches[turn]))
+        return seconds_of(partial(compute, is_medium, deepcopy(batches[turn])))
 
     if not medium_keeps_float32(job):
         return False
-    seconds = take_turns((False, True), len(batches), measure)
+    buffers = [(buffer, buffer.clone()) for buffer in job.model.buffers()]
+    with torch.random.fork_rng(devices=[]):
+        seconds = take_turns((False, True), len(batches), measure)
+    for buffer, earlier in buffers:
+        buffer.copy_(earlier)
     return sum(seconds[True][1:]) < sum(seconds[False][1:])
