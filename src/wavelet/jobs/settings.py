@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from wavelet._utils.phases import Phase, in_phase
-from wavelet._utils.text.files import encoding_named
+from wavelet._utils.text.files import is_readable
 from wavelet.jobs.data.choices import keeping_own_keys
 from wavelet.jobs.data.examples import DataRequest, Examples
 from wavelet.jobs.data.names import Columns, normalize
@@ -178,10 +178,9 @@ class FineTuning:
                 raise ValueError(f"{name} takes a list: give [{value!r}].")
         for condition in self.drop_rows or ():
             parse_condition(condition)
-        try:
-            encoding_named(self.encoding or "utf-8")
-        except LookupError:
-            raise ValueError(f"--encoding {self.encoding} cannot be read: give one such as windows-1251.") from None
+        if self.encoding and not is_readable(self.encoding):
+            examples = "windows-1252 (for Latin-1), windows-1251, gbk, big5, shift_jis, euc-kr or utf-16le"
+            raise ValueError(f"--encoding {self.encoding} cannot be read: give a name of the web, such as {examples}.")
 
     @in_phase(Phase.READING)
     def read_data(self, model: str | None = None) -> TrainingData:

@@ -145,10 +145,11 @@ def _output_layers(model: nn.Module) -> list[nn.Linear]:
     A backbone may have such layers too, as gates. So only its last one counts, and only if there is none outside it.
     """
     network = _network(model)
+    # A LoRA adapter of rank 1 also has a layer with one output, lora_A, which predicts nothing.
     layers = {
         name: module
         for name, module in network.named_modules()
-        if isinstance(module, nn.Linear) and module.out_features == 1 and "lora_A" not in name  # which has rank 1
+        if isinstance(module, nn.Linear) and module.out_features == 1 and "lora_A" not in name
     }
     in_backbone = set(network.base_model.modules())
     if outside := [layer for layer in layers.values() if layer not in in_backbone]:

@@ -3,17 +3,18 @@
 import gzip
 
 import pytest
+import webencodings
 
 from tests.jobs.data_files import texts_and_labels
 
 WORDS = {
     "windows-1251": ("Посылка пришла", "хорошо"),
-    "cp949": ("소포가 왔다", "좋다"),
+    "euc-kr": ("소포가 왔다", "좋다"),
     "GBK": ("包裹到了", "很好"),
-    "cp932": ("小包①が届いた", "良い"),
+    "shift_jis": ("小包①が届いた", "良い"),
     "latin1": ("£5 for CAFÉ’S thé", "très bien"),
     "utf-16le": ("A parcel", "good"),
-    "utf-16-be": ("Посылка пришла", "хорошо"),
+    "utf-16be": ("Посылка пришла", "хорошо"),
 }
 
 
@@ -25,7 +26,7 @@ def content_of(encoding):
 @pytest.mark.parametrize("encoding", WORDS)
 def test_a_file_is_refused_with_its_line_until_its_encoding_is_named(read, encoding):
     content, expected = content_of(encoding)
-    encoded = content.encode("cp1252" if encoding == "latin1" else encoding)  # as a browser reads that name
+    encoded = webencodings.encode(content, encoding)
     with pytest.raises(ValueError, match=f"line {1 if '16' in encoding else 2} .*--encoding"):
         read(encoded, "csv")
     assert texts_and_labels(read(encoded, "csv", f"--encoding {encoding}")) == expected

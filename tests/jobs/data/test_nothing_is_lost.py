@@ -4,6 +4,9 @@ import datetime
 import decimal
 import gzip
 import json
+import os
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
@@ -36,6 +39,24 @@ def test_a_first_example_stays(remedies, first):
     assert texts_and_labels(numbered) == ([first, *TEXTS], ["spam", *LABELS])
 
 
+@pytest.mark.parametrize("delimiter", ",;")
+def test_a_heading_may_have_two_lines(read, remedies, delimiter):
+    content = '"Mail\nbody"\tVerdict\n'.replace("\t", delimiter) + BODY.replace("\t", delimiter)
+    named, *_ = remedies(content, "not recognized", "csv")
+    assert texts_and_labels(named) == (TEXTS, LABELS)
+    assert read(content, "csv", "--text-column mail_body --label-column verdict").texts == TEXTS
+
+
+@pytest.mark.skipif(not hasattr(os, "mkfifo"), reason="needs pipes")
+def test_a_pipe_has_the_size_limit(monkeypatch):
+    monkeypatch.setattr(decoding, "MAX_DATA_BYTES", 100)
+    os.mkfifo("pipe.txt")
+    with ThreadPoolExecutor() as writer:
+        writer.submit(Path("pipe.txt").write_text, BODY)
+        with pytest.raises(ValueError, match="exceeds the limit"):
+            decoding.read_text(Path("pipe.txt"), None)
+
+
 def test_neither_a_title_nor_a_remark_makes_a_header(read):
     with pytest.warns(DataWarning, match="left out 1 of 13 rows"):
         assert read(f"Report\t\n{BODY}", "tsv", "--text {1} --label {2}").texts == TEXTS
@@ -55,9 +76,9 @@ def test_neither_a_title_nor_a_remark_makes_a_header(read):
         ["a", "b", "a#b"],
         ["a", "b", "a\nb"],
         ["a,b", "b,c", "a,c"],
-        ["haze primary", "clear primary water", "clear primary", "primary", "haze", "clear"],
-        ["0 1", "0", "1"],
-        ["a/b", "a", "b"],
+        ["haze primary", "clear primary water", "clear primary", "primary", "haze", "clear", "water"],
+        ["0 1", "0", "1", "2", "0 2", "1 2"],
+        ["a/b", "a", "b", "c", "b/c", "a/b/c"],
     ],
 )
 def test_a_cell_that_lists_labels_stops(read, labels):
@@ -69,6 +90,9 @@ def test_a_cell_that_lists_labels_stops(read, labels):
     "labels",
     [
         ["C#", "C", "F#"],
+        ["A", "B", "A+B"],
+        ["email", "phone", "email/phone"],
+        ["light blue", "light", "blue", "dark blue", "dark"],
         ["Paris, France", "Paris, Texas", "Lyon, France"],
         ["(a)", "(b)"],
         ["very good", "good", "bad", "very bad"],
@@ -87,7 +111,7 @@ def test_an_empty_list_is_no_class_and_a_list_in_json_has_an_option(remedies):
     assert firsts.labels == ["a", "a"]
 
 
-@pytest.mark.parametrize("form", ["{}e-05", "{}.30E-05"])
+@pytest.mark.parametrize("form", ["{}e-05", "{}.30E-05", "1{}.5e-07", "{}e-100", "-{}00E3"])
 def test_small_scores_are_no_ids(read, form):
     scores = [form.format(number) for number in (1, 2, 5)]
     examples = read("text,score\n" + "".join(f"A box,{score}\n" for score in scores), "csv")

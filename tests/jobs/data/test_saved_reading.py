@@ -235,3 +235,10 @@ def test_the_images_of_a_parquet_file_are_not_held_in_memory():
         tracemalloc.stop()
     assert peak < sum(map(len, images)) / 2
     assert [row.image.read_bytes() for row in rows] == images
+
+
+def test_recorded_paragraphs_divide_text_files_and_leave_tables_alone():
+    record = ReadingRecord("classification", ["owl", "wren"], options={"paragraphs": True})
+    write(files={"play.txt": "An owl\nsings.\n\nA wren\nflies.\n", "a.csv": "text\nAn owl\nA wren\n"})
+    assert len(read_unlabelled(settings_of("--data play.txt"), record).rows) == 2
+    assert len(read_unlabelled(settings_of("--data a.csv"), record).rows) == 2

@@ -15,6 +15,7 @@ from sklearn.metrics import accuracy_score, f1_score, log_loss, mean_squared_err
 
 from wavelet.jobs import FineTuning, load
 from wavelet.jobs.reading_record import ReadingRecord
+from wavelet.tools.cli import fine_tuning
 from wavelet.tools.cli.app import run
 
 from .test_recipe import WORDS, folder, train  # noqa: F401
@@ -186,12 +187,27 @@ def test_a_mean_that_the_model_cannot_hold_gets_a_warning(model, offset, cause, 
     assert cause is None or cause in printed
 
 
-@pytest.mark.parametrize("options", ["", "--lora 1 --lora-target all-linear"])
-def test_a_head_inside_the_backbone_is_scaled_too(options):
+def save_perceiver():
     heads = {"num_self_attends_per_block": 1, "num_self_attention_heads": 2, "num_cross_attention_heads": 2}
     config = hf.PerceiverConfig(num_latents=4, d_latents=32, d_model=32, max_position_embeddings=64, **heads)
     hf.PerceiverForSequenceClassification(config).save_pretrained("perceiver")
     hf.PerceiverTokenizer().save_pretrained("perceiver")
+
+
+def test_a_run_that_began_without_scaling_its_inner_head_resumes_without(monkeypatch):
+    save_perceiver()
+    write_scores(300_000, 50_000)
+    arguments = "perceiver --data b.csv --validation b.csv --save run"
+    with monkeypatch.context() as patch:
+        patch.setattr(fine_tuning, "NEW_RUN_RULES", fine_tuning.NEW_RUN_RULES._replace(scales_inner_heads=False))
+        train(f"{arguments} --steps 1")
+    resumed = train(f"{arguments} --steps 2 --resume auto")
+    assert resumed["validation_loss"] > 250_000**2  # The head still starts near 0, and not at the targets' mean.
+
+
+@pytest.mark.parametrize("options", ["", "--lora 1 --lora-target all-linear"])
+def test_a_head_inside_the_backbone_is_scaled_too(options):
+    save_perceiver()
     targets = write_scores(300_000, 50_000)
     result = train(f"perceiver {LEARNING} --epochs 2 {options} --output out")
     assert result["validation_loss"] < 2 * statistics.pvariance(targets)

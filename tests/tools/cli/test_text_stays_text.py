@@ -104,6 +104,27 @@ def test_cut_texts_are_counted(command, capsys):
     assert "2 of 3 texts reach 8 tokens" in capsys.readouterr().err
 
 
+def test_cut_validation_texts_are_counted_apart(capsys):
+    write("a.csv", "text,label", [["oak", "no"], ["elm", "yes"]])
+    write("b.csv", "text,label", [["oak " * 20, "no"], ["ash", "yes"]])
+    train("encoder --data a.csv --validation b.csv --max-length 8 --steps 1")
+    printed = capsys.readouterr().out
+    assert printed.count("reach 8 tokens") == 1
+    assert "1 of 2 validation texts reach 8 tokens" in printed
+
+
+def test_the_process_of_predict_writes_all_rows_before_its_quick_exit():
+    save_classifier("model", ["no", "yes"])
+    write("a.csv", "text", [[f"oak {number}"] for number in range(40)])
+    program = (
+        "import atexit, gc, wavelet.__main__ as m; atexit.register(lambda: print(gc.get_freeze_count())); m.main()"
+    )
+    printed = subprocess.check_output([sys.executable, "-c", program, "predict", "model", "--data", "a.csv"], text=True)
+    *rows, num_frozen = printed.splitlines()
+    assert sum("oak" in row for row in rows) == 40
+    assert int(num_frozen) > 0
+
+
 @pytest.mark.parametrize("separator", ["\t", ";", " | "])
 def test_predict_reads_a_labelled_text_file_as_train_did(separator, capsys):
     texts = [f"the oak {number}" for number in range(12)]

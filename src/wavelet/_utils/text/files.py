@@ -2,28 +2,18 @@
 
 from __future__ import annotations
 
-import codecs
 from pathlib import Path
 
 import webencodings
 
 MAX_BYTES = 64 * 2**20
 _NUL = "\0"
-_SEVEN_BIT_ENCODINGS = ("iso2022", "utf-7", "hz")
-"""These spell every text in ASCII, so their files cannot be told from UTF-8."""
 
 
-def encoding_named(name: str) -> webencodings.Encoding:
-    """Return an encoding by its name on the web, such as ``windows-1251``, or in Python, such as ``cp949``.
-
-    Raises:
-        LookupError: No such encoding can be read.
-    """
-    encoding = webencodings.lookup(name) or webencodings.Encoding(name, codecs.lookup(name))
-    "".encode(encoding.codec_info.name)  # Python refuses a codec that is not for text, such as hex
-    if encoding.codec_info.name.startswith(_SEVEN_BIT_ENCODINGS):
-        raise LookupError(name)
-    return encoding
+def is_readable(encoding: str) -> bool:
+    """Whether this is a name from the web's Encoding Standard, and its files can be told from UTF-8."""
+    found = webencodings.lookup(encoding)
+    return found is not None and found.name not in ("iso-2022-jp", "replacement")  # ISO-2022 uses only ASCII bytes.
 
 
 def decode(contents: bytes, encoding: str | None = None) -> str:
@@ -35,14 +25,14 @@ def decode(contents: bytes, encoding: str | None = None) -> str:
         UnicodeError: The file is in none of those. The message names the line.
     """
     try:
-        return _decode(contents, webencodings.UTF8)
+        return _decode(contents, "utf-8")
     except UnicodeError:
         if encoding is None:
             raise
-    return _decode(contents, encoding_named(encoding))
+    return _decode(contents, encoding)
 
 
-def _decode(contents: bytes, encoding: webencodings.Encoding) -> str:
+def _decode(contents: bytes, encoding: str) -> str:
     try:
         text: str = webencodings.decode(contents, encoding, errors="strict")[0]
     except UnicodeDecodeError as error:

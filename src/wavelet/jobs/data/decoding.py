@@ -48,9 +48,12 @@ def opened(path: Path) -> Iterator[BufferedIOBase]:
 
 def read_text(path: Path, encoding: str | None) -> str:
     """Return a file's text with ``\\n`` line endings, or raise a ValueError. ``encoding`` is that of ``--encoding``."""
+    with opened(path) as file:
+        contents = file.read(MAX_DATA_BYTES + 1)  # `DataSize` cannot measure a pipe.
+    if len(contents) > MAX_DATA_BYTES:
+        raise too_large()
     try:
-        with opened(path) as file:
-            text = decode(file.read(), encoding)
+        text = decode(contents, encoding)
     except UnicodeError as error:
         remedy = "name the file's encoding with --encoding, such as windows-1252, windows-1251, gbk or utf-16le"
         raise ValueError(f"{error}: {remedy}, or save it as UTF-8") from error

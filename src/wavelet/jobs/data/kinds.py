@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from typing import Any
 
 from wavelet.jobs.data.values import as_number
@@ -12,6 +12,8 @@ from wavelet.jobs.data.values import as_number
 _MAX_CLASS_LENGTH = 40  # characters: enough for a few words, and little for a sentence
 _WORDS_OF_PROSE = 3  # on average; names and classes have fewer
 _SEPARATOR = re.compile(r"\s*[,;|#\n]\s*")
+_SEPARATOR_IN_NAMES = re.compile(r"[\s/+;#]+")
+_MIN_COMBINATIONS = 3  # One or two, such as A+B or "light blue" and "dark blue", are usually classes of their own.
 _WRITTEN_LIST = re.compile(r"""\[.*(,|['"\d.]\s+['"\d]).*\]|\{.*[,:].*\}|c?\(['"].*,.*['"]\)""", re.DOTALL)
 """Matches a cell with a list or an object of JSON, Python, NumPy, SQL or R."""
 _CALENDAR_WORD = re.compile(
@@ -86,6 +88,12 @@ def list_of_classes(labels: Sequence[str]) -> str | None:
         recur = all(len(positions[item]) > 1 for item in items) and any(len({*positions[item]}) > 1 for item in items)
         if (len(items) > 1 and (are_numbers or recur)) or _WRITTEN_LIST.fullmatch(label):
             return label
-    words = {label: re.split(r"[\s/+;#]+", label) for label in parts}  # Names have these characters too.
-    combined = (label for label, items in words.items() if len(items) > 1 and set(items) <= parts.keys())
-    return next(combined, None) if len({word for items in words.values() for word in items}) < len(parts) else None
+    return _combination_of(parts.keys())
+
+
+def _combination_of(labels: Set[str]) -> str | None:
+    """Return a label such as ``haze water`` or ``a/b``, if several are made of other labels, and words recur often."""
+    words = {label: _SEPARATOR_IN_NAMES.split(label) for label in labels}
+    combined = [label for label in labels if len(words[label]) > 1 and set(words[label]) <= labels]
+    has_few_words = len(set().union(*words.values())) < len(labels)
+    return combined[0] if len(combined) >= _MIN_COMBINATIONS and has_few_words else None

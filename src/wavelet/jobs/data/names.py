@@ -10,6 +10,7 @@ from functools import lru_cache
 from typing import Any, NamedTuple
 
 from wavelet._utils.text.terminal import quoted
+from wavelet.jobs.data.values import as_number
 
 TEXT_COLUMNS = ("text", "sentence", "content", "question", "review")
 LABEL_COLUMNS = ("label", "labels", "category", "class", "intent", "sentiment")
@@ -55,7 +56,7 @@ BOOKKEEPING = re.compile(
     r"|meta(data)?|schema_?version"
 )
 """Names of columns that say where an example comes from."""
-_CODE = re.compile(r"(?!-?\d(\.\d+)?[eE]-?\d\d?$)(?=.*\d)(?=.*[A-Za-z])[\w.:/-]+", re.ASCII)  # 1e-05 is a number
+_CODE = re.compile(r"(?=.*\d)(?=.*[A-Za-z])[\w.:/-]+", re.ASCII)
 _ADDRESS_OR_DATE = re.compile(r"<?(\w+://|urn:|www\.)\S+|[^\s@]+@[^\s@]+\.\w+|\d{4}-\d\d-\d\d([T ][\d:.+Z-]+)?")
 
 
@@ -168,7 +169,7 @@ def is_identifying(name: str, values: Sequence[Any]) -> bool:
 
 def are_identifiers(values: Sequence[Any]) -> bool:
     """Whether the values are addresses or dates, or each is a code of its own, such as ``a0f3``."""
-    if not all(isinstance(value, str) for value in values):
+    if not all(isinstance(value, str) for value in values) or all(as_number(value) is not None for value in values):
         return False
     are_codes = all(map(_CODE.fullmatch, values)) and len(set(values)) == len(values)
     return are_codes or all(map(_ADDRESS_OR_DATE.fullmatch, values))

@@ -236,7 +236,7 @@ def _lines_with(lines: Sequence[str], wanted: Sequence[Sequence[str]]) -> Iterat
     for index, line in enumerate(lines[:_HEADER_SEARCH_LINES]):
         if len(line) <= _MAX_HEADER_LENGTH:
             for delimiter in sorted(_DELIMITERS, key=line.count, reverse=True):
-                cells = set(map(normalize, _cells(line, delimiter)))
+                cells = set(map(normalize, _cells(line, delimiter, lines[index + 1 : _HEADER_SEARCH_LINES])))
                 if all(cells.intersection(group) for group in wanted):
                     yield index, delimiter
                     break
@@ -281,18 +281,19 @@ def _warn_of_doubtful_header(
         warn_of_data(f"Line {index + 1} is taken for the header, so {' and '.join(consequences)}.")
 
 
-def _cells(line: str, delimiter: str) -> list[str]:
+def _cells(line: str, delimiter: str, below: Sequence[str] = ()) -> list[str]:
+    """Split a line. A quoted cell may continue in the lines ``below``."""
     if delimiter == "\t":
         return [_unquote(cell) for cell in line.removesuffix("\n").split("\t")]
-    return next(csv.reader([line], delimiter=delimiter, skipinitialspace=True))
+    return next(csv.reader([line, *below], delimiter=delimiter, skipinitialspace=True))
 
 
 def _delimiter(lines: Sequence[str]) -> str:
     """The delimiter that divides the most lines into as many fields as the first."""
 
     def agreement(delimiter: str) -> int:
-        widths = [len(_cells(line, delimiter)) for line in lines]
-        return widths.count(widths[0]) if widths[0] > 1 else 0
+        width = len(_cells(lines[0], delimiter, lines[1:]))
+        return 1 + sum(len(_cells(line, delimiter)) == width for line in lines[1:]) if width > 1 else 0
 
     return max("\t;|,", key=agreement)  # in a tie, commas are the likeliest to be part of the text
 
