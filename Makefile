@@ -135,7 +135,7 @@ check: .venv/ready  ## style and strict types
 bench: .venv/ready  ## the five jobs against the plain loop and DDP, both allocators
 	$(BIN)/wavelet bench char-lstm char-gpt digits-cnn digits-mobile mlp-small-ops --against plain,ddp
 
-bench-all: .venv/quantized  ## the benchmarks page, resuming: DATA=DIR [SECTIONS="text gpu"] [AGAIN=1]; without DATA, a list
+bench-all: .venv/ready  ## the benchmarks page, resuming: DATA=DIR [SECTIONS="text images"] [AGAIN=1]; without DATA, a list
 	$(BIN)/python benchmarks/sections.py "$(DATA)" $(SECTIONS) $(if $(AGAIN),--again)
 
 bench-pretrained: .venv/ready  ## the eleven pretrained jobs; DATA is the folder with their two data files

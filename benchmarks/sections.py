@@ -1,6 +1,6 @@
 """Runs the manual's benchmarks one after the other, and skips those that have finished before.
 
-python benchmarks/sections.py DATA [text trainers-grpo] [--again]
+python benchmarks/sections.py DATA [text images-small] [--again]
 
 A name selects that section and all that begin with it and a hyphen. Without DATA, the script lists the sections.
 A section has finished when its output is in build/bench/NAME.log.
@@ -18,17 +18,9 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 LOGS = ROOT / "build" / "bench"
-LAST_RELEASE = "8ddacc53"
 
-_BESIDE_RELEASE = f"benchmarks/speed/last_release/run.py {LAST_RELEASE} DATA"
-_STEADY = f"{_BESIDE_RELEASE} --rounds 20 --cases"
-_SLOW_STEADY = f"{_BESIDE_RELEASE} --rounds 12 --cases"
-_START = f"{_BESIDE_RELEASE} --start --rounds 6 --cases"
 _TEXT = "benchmarks/speed/text/run.py DATA --cases"
 _IMAGES = "benchmarks/speed/images/run.py --cases"
-_SCHEDULES = "benchmarks/speed/schedules/run.py DATA --rounds 4 --cases"
-_TRAINERS = "benchmarks/speed/trainers/run.py DATA --rounds 6 --cases"
-_SLOW_TRAINERS = "benchmarks/speed/trainers/run.py DATA --rounds 3 --cases"
 _SLOW_NETWORKS = "benchmarks/multi_rank/slow_networks/run.py DATA --cases"
 _PAPER = "-m wavelet bench --paper"
 _TWO_HOSTS = "benchmarks/papers/two_hosts/run.py DATA"
@@ -41,46 +33,20 @@ SECTIONS = {
     "text-large-lora": f"{_TEXT} lora-0.5b",
     "text-long-encoders": f"{_TEXT} documents retrieval",
     "text-long-decoders": f"{_TEXT} document-lm chat",
-    "schedules-encoders": f"{_SCHEDULES} minilm distilbert distilbert-unpadded masked contrastive t5",
-    "schedules-decoders": f"{_SCHEDULES} distilgpt2 lora preference",
-    "schedules-long": f"{_SCHEDULES} documents retrieval",
-    "steady-encoders": f"{_STEADY} minilm distilbert distilbert-unpadded masked contrastive resnet50",
-    "steady-multilingual": f"{_STEADY} multilingual",
-    "steady-decoders": f"{_STEADY} distilgpt2 lora preference",
-    "steady-completion": f"{_SLOW_STEADY} completion",
-    "steady-long-encoders": f"{_SLOW_STEADY} documents retrieval",
-    "steady-long-decoders": f"{_SLOW_STEADY} document-lm chat",
-    **{f"start-{case}": f"{_START} {case}" for case in ("lora", "qlora", "resnet50", "budget")},
     "images-jobs": f"{_IMAGES} resnet18 resnet50 vgg16-bn mobilenet unet dinov2",
     "images-small": f"{_IMAGES} two-convolutions four-convolutions resnet18-frozen --rounds 12",
     "images-light": f"{_IMAGES} mobilenet-v3 efficientnet yolo",
     "images-tools": f"{_IMAGES} trainer lightning ddp",
     "images-ingredients": "benchmarks/speed/images/ingredients.py",
-    "optimize-speed": "benchmarks/speed/optimize/run.py DATA --rounds 4",
-    "optimize-overhead": "benchmarks/overhead/optimize/run.py DATA",
+    "overhead": "benchmarks/overhead/optimize/run.py DATA",
     "ways_in": "benchmarks/speed/ways_in/run.py DATA",
-    "evaluation": "benchmarks/speed/evaluation/run.py DATA",
     **{
         f"whole_runs-{case}": f"benchmarks/speed/whole_runs/run.py DATA --cases {case}"
         for case in ("classifier", "own_loop", "embeddings", "sft", "resnet")
     },
-    "host_time-jobs": "benchmarks/overhead/host_time/run.py DATA",
-    "host_time-images": "benchmarks/overhead/host_time/run.py --images",
-    "host_time-narrow": "benchmarks/overhead/host_time/run.py DATA --narrow",
     **{f"accuracy-{case}": f"benchmarks/speed/accuracy/run.py DATA --cases {case}" for case in ("text", "images")},
-    **{f"trainers-{case}": f"{_SLOW_TRAINERS} {case}" for case in ("sft-defaults", "dpo-defaults")},
-    "trainers-speech": f"{_TRAINERS} speech",
-    "trainers-encoders": f"{_TRAINERS} trainer contrastive cross-encoder",
-    "trainers-sft": f"{_TRAINERS} sft-packing-long",
-    "trainers-grpo": f"{_TRAINERS} grpo",
-    "trainers-qlora": "benchmarks/speed/trainers/run.py DATA --rounds 12 --cases qlora",
     "budgets": "benchmarks/memory/budgets/run.py DATA --cases distilbert",
     "contrastive": "benchmarks/memory/contrastive/run.py DATA --cases cached",
-    "sharded-transformer": (
-        "benchmarks/multi_rank/sharded/run.py --models transformer "
-        "--rows vanilla gpipe 1f1b fsdp fsdp-stay default neighbour"
-    ),
-    "sharded-minilm": "benchmarks/multi_rank/sharded/run.py DATA --models minilm",
     "sharded_budget": "benchmarks/multi_rank/sharded_budget/run.py DATA --rounds 2",
     "slow_networks-gradients": f"{_SLOW_NETWORKS} ddp all-reduce",
     "slow_networks-averages": f"{_SLOW_NETWORKS} local-sgd dream-ddp diloco bmuf biased easgd",
@@ -89,20 +55,14 @@ SECTIONS = {
     "slow_networks-variants": f"{_SLOW_NETWORKS} powersgd int4 sparse diloco-stream easgd-async",
     "paper-data": f"{_PAPER} --experiment data --json benchmarks/papers/paper/data_parallel.json --force",
     "paper-model": f"{_PAPER} --experiment model --json benchmarks/papers/paper/results.json --force",
-    "paper-larger": (
-        "-m wavelet bench --paper bert --experiment model --batch-size 16 --rounds 3 "
-        "--json benchmarks/papers/paper/larger.json --force"
-    ),
     "waves": "benchmarks/multi_rank/waves/run.py DATA",
     "two_hosts-all": f"{_TWO_HOSTS} --rounds 3 --unlimited-rounds 0",
     "two_hosts-variants": (
         f"{_TWO_HOSTS} --rounds 3 --models resnet-50 minilm --systems default exact neighbour hook "
         "--json benchmarks/papers/two_hosts/variants.json"
     ),
-    "two_hosts-emulation": "benchmarks/papers/two_hosts/emulation.py --runs 3",
     "two_hosts-simulated": "benchmarks/papers/two_hosts/simulate.py",
-    "valley-margins": "benchmarks/papers/valley/run.py",
-    "valley-readings": "benchmarks/papers/valley/readings.py DATA",
+    "valley": "benchmarks/papers/valley/run.py DATA",
     "related-timed": f"{_RELATED} gossip biased osdp",
     "related-counted": f"{_RELATED} private ssd-sgd",
     "related-epoch": f"{_RELATED} epoch",
@@ -115,13 +75,8 @@ SECTIONS = {
         "-m wavelet bench minilm --data DATA --against plain --no-compile --allocators pool --batch-size 8 "
         "--learning-rate 2e-4 --steps 60 --rounds 2 --json benchmarks/papers/asynchronous/results.json --force"
     ),
-    "models": "benchmarks/speed/models/run.py --rounds 8 --json benchmarks/speed/models/results.json",
-    "learning_rates": "benchmarks/speed/learning_rates/run.py DATA",
-    "gpu": "benchmarks/speed/gpu/run.py",
 }
 """Python's arguments for each section. A section should take at most about ten minutes on two cores."""
-EXTRA_PACKAGES = dict.fromkeys(("trainers-qlora", "start-qlora"), Path(sys.prefix, "quantized"))
-"""The Makefile installs bitsandbytes apart, since peft would import it in every other section too."""
 NEEDED_PACKAGES = dict.fromkeys(("paper-data", "paper-model", "two_hosts-all"), "torchvision")
 NEEDED_PACKAGES["images-light"] = "ultralytics"  # which needs torchvision
 """Without its package, such a section would leave out some models, and replace the stored result with a part of it."""
@@ -152,9 +107,6 @@ def run(section: str, data: Path) -> None:
     """Run a section and show its output. Write its log only if it succeeds."""
     arguments = [str(data) if word == "DATA" else word for word in SECTIONS[section].split()]
     environment = {**os.environ, "PYTHONUNBUFFERED": "1"}
-    if section in EXTRA_PACKAGES:
-        paths = os.environ.get("PYTHONPATH"), str(EXTRA_PACKAGES[section])
-        environment["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
     print(f"\n{section}: python {SECTIONS[section]}", flush=True)
     needed = NEEDED_PACKAGES.get(section)
     if needed and not can_import(needed, environment):

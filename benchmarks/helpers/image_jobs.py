@@ -34,11 +34,6 @@ def mobilenet() -> nn.Module:
     return transformers.MobileNetV2ForImageClassification(config)
 
 
-def convnext() -> nn.Module:
-    """The tiny one. Each of its blocks permutes the channels to the end and back."""
-    return transformers.ConvNextForImageClassification(transformers.ConvNextConfig(num_labels=NUM_CLASSES))
-
-
 def yolo() -> nn.Module:
     """YOLO11n, whose blocks split and join their channels. It needs ultralytics and torchvision."""
     os.environ["YOLO_OFFLINE"] = "true"
@@ -177,5 +172,3 @@ LIGHT = {
     "yolo": ImageJob(yolo, 8, 320, detect),
 }
 """People choose these for a CPU. They need torchvision, and YOLO also ultralytics, which CI does not install."""
-WITH_VIEWS = {"convnext": ImageJob(convnext, 8, 128)}
-"""It takes views of its activations, for which those must have the plain loop's layout."""

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import csv
 import itertools
-import json
 import os
-import random
 import socket
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -27,9 +24,6 @@ from wavelet.tools.report.machine import peak_resident_bytes
 from . import harness
 
 BANKING = "banking77-train.csv"
-GSM8K = "gsm8k-test.jsonl"
-PEER = "batch_rebalance"
-FLOAT32 = "bf16=False"
 
 
 @dataclass
@@ -74,13 +68,8 @@ class TrainerSide:
             for batch in batches:
                 self.stepped(loop.step(batch)(), getattr(loop, "engine", None))
 
-    def rows(self, name: str) -> list[Any]:
-        with (self.data / name).open(encoding="utf-8", newline="") as file:
-            rows = list(csv.DictReader(file)) if name == BANKING else list(map(json.loads, file))
-        return random.Random(0).sample(rows, min(len(rows), 32 * self.steps))
-
-    def train(self, kind: Any, config: Any, batch: int, *, in_float32: bool = True, **given: Any) -> None:
-        """Run a Trainer with its default settings, apart from reporting and, if it is ``in_float32``, precision."""
+    def train(self, kind: Any, config: Any, batch: int, **given: Any) -> None:
+        """Run a Trainer with its default settings, but quietly and in float32."""
         if self.in_waves:
             from wavelet.integrations.transformers import WaveletMixin
 
@@ -95,12 +84,7 @@ class TrainerSide:
                 if "loss" in logs:
                     side.stepped(logs["loss"], getattr(made, "engine", None))
 
-        quiet = {"report_to": [], "disable_tqdm": True, "save_strategy": "no", "logging_steps": 1}
-        if self.name == PEER:  # the same samples in a step, sorted into two microbatches of equal cost
-            batch //= 2
-            quiet |= {"train_sampling_strategy": "batch_rebalance", "gradient_accumulation_steps": 2}
-        if in_float32 or self.name == FLOAT32:
-            quiet["bf16"] = False
+        quiet = {"report_to": [], "disable_tqdm": True, "save_strategy": "no", "logging_steps": 1, "bf16": False}
         args = config(self.folder, per_device_train_batch_size=batch, max_steps=self.steps, use_cpu=True, **quiet)
         made = kind(args=args, callbacks=[Turns()], **given)
         made.train()
@@ -120,7 +104,7 @@ def environments(ranks: int) -> list[dict[str, str]]:
 
 def run_sides(
     worker: Callable[..., None],
-    sources: dict[str, str | None],
+    uses_wavelet: Mapping[str, bool],
     data: Path,
     turns: int,
     per_round: int,
@@ -129,8 +113,7 @@ def run_sides(
 ) -> dict[str, list[Any]]:
     """Let the sides take turns, each in ``worker(side, **arguments)``, and return rank 0's reports.
 
-    Their seconds are those of the slowest rank.
-    ``sources`` gives each side the folder that it imports Wavelet from: "" for this tree, None to train without it.
+    Their seconds are those of the slowest rank. ``uses_wavelet`` has an entry for each side.
 
     Raises:
         RunFailed: a side has failed.
@@ -143,15 +126,11 @@ def run_sides(
         return {**reports[0], "seconds": max(report["seconds"] for report in reports)}
 
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
-        for name, source in sources.items():
-            launches, path = [], {"PYTHONPATH": source} if source else {}
+        for name, in_waves in uses_wavelet.items():
+            launches = []
             for rank, variables in enumerate(environments(ranks)):
-                side = TrainerSide(
-                    source is not None, data, f"{folder}/{name}{rank}", turns * per_round, per_round, name
-                )
-                launches.append(
-                    harness.launch_of(worker, os.environ | path | variables, side=asdict(side), **arguments)
-                )
+                side = TrainerSide(in_waves, data, f"{folder}/{name}{rank}", turns * per_round, per_round, name)
+                launches.append(harness.launch_of(worker, os.environ | variables, side=asdict(side), **arguments))
             sides[name] = stack.enter_context(Workers(launches, timeout=None))
         for workers in sides.values():
             workers.receive()

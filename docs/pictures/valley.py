@@ -13,7 +13,7 @@ from matplotlib.figure import Figure
 
 from wavelet.tools.report.usage import Usage
 
-STORED = Path(__file__).resolve().parents[2] / "benchmarks" / "papers" / "valley" / "readings.json"
+STORED = Path(__file__).resolve().parents[2] / "benchmarks" / "papers" / "valley" / "results.json"
 PNG = Path(__file__).with_suffix(".png")
 COLORS = palette.BASELINE, palette.WAVELET
 

@@ -42,12 +42,12 @@ def dtypes(monkeypatch):
         optimizer = torch.optim.AdamW(model.parameters())
         return wavelet.Job(model, optimizer, text_loss, batches, samples_per_batch=1, clip_grad_norm=1), iter(batches)
 
-    def run_sides(worker, sources, data, turns, per_round, ranks=1, **arguments):
-        reports = {name: [] for name in sources}
-        for name, source in sources.items():
+    def run_sides(worker, uses_wavelet, data, turns, per_round, ranks=1, **arguments):
+        reports = {name: [] for name in uses_wavelet}
+        for name, in_waves in uses_wavelet.items():
             first = len(outputs)
             monkeypatch.setattr(trainer_sides, "pause", lambda _, report, name=name: reports[name].append(report))
-            side = trainer_sides.TrainerSide(source is not None, data, "", turns * per_round, per_round, name)
+            side = trainer_sides.TrainerSide(in_waves, data, "", turns * per_round, per_round, name)
             worker(asdict(side), **arguments)
             by_worker.append((name, set(list(outputs)[first:])))
         return {name: turns[1:] for name, turns in reports.items()}

@@ -27,10 +27,8 @@ class Counts:
 
 
 class Gpu:
-    """Without ``has_floats`` only integers are computed, which lets a large model run. Floats then read as one."""
-
     def __init__(self):
-        self.counts, self.has_floats, self.generator = Counts(), True, torch.Generator()
+        self.counts, self.generator = Counts(), torch.Generator()
         self.arriving = []
         self.failed_assertion = ""
 

@@ -71,12 +71,6 @@ def _on_host(value):
     return alias.set_(memory, value.storage_offset(), value.shape, value.stride())
 
 
-def _on_meta(value):
-    if isinstance(value, Tensor):
-        return torch.empty_strided(value.shape, value.stride(), dtype=value.dtype, device="meta")
-    return torch.device("meta") if isinstance(value, torch.device) else value
-
-
 def _launch(operator, *args, kernel=None, **kwargs):
     name, given = operator.overloadpacket.__name__, _tensors((args, kwargs))
     gpu.require_alive()
@@ -84,13 +78,10 @@ def _launch(operator, *args, kernel=None, **kwargs):
     is_indexed_slowly = name in _INDEXING and any(each.is_cpu or each.dtype == torch.bool for each in _tensors(args[1]))
     if name in _WAIT or name.startswith("_unique") or is_indexed_slowly:
         gpu.wait()
-    is_hollow = not gpu.has_floats and any(each.is_floating_point() for each in given)
-    if is_hollow and name in ("_local_scalar_dense", "equal"):
-        return name == "equal" or 1.0
     originals = {}
 
     def lend(value):
-        alias = _on_meta(value) if is_hollow else _on_host(value)
+        alias = _on_host(value)
         originals[id(alias)] = alias, value
         return alias
 
@@ -101,18 +92,14 @@ def _launch(operator, *args, kernel=None, **kwargs):
             own = originals[id(value)][1]
             if own.shape != value.shape:  # an out= argument
                 own.resize_(value.shape)
-                if not is_hollow:
-                    _on_host(own).copy_(value)
+                _on_host(own).copy_(value)
             return own
-        if is_hollow:
-            value = torch.empty_strided(value.shape, value.stride(), dtype=value.dtype, device=CPU)
-            value = value.zero_() if not value.is_floating_point() and value.numel() < 2**16 else value
         is_new = value.untyped_storage().resizable() and not value._is_view()
         return gpu.adopt(value if is_new else value.clone())
 
     is_random = torch.Tag.nondeterministic_seeded in operator.tags
     with torch.no_grad(), torch._C.DisableTorchFunction(), gpu.drawing() if is_random else nullcontext():
-        run = operator if is_hollow else kernel or operator
+        run = kernel or operator
         try:
             result = run(*_map(lend, args), **_map(lend, kwargs))
         except (IndexError, RuntimeError) as error:
@@ -149,11 +136,7 @@ def _copy(operator, target, source, non_blocking=False):
     if target.is_cuda != source.is_cuda and target.numel() and not non_blocking:
         gpu.wait()
     with torch.no_grad(), torch._C.DisableTorchFunction():
-        is_small = target.is_cuda and target.numel() < 2**12  # so that a buffer equals its copy
-        if gpu.has_floats or is_small or not (target.is_floating_point() or source.is_floating_point()):
-            _on_host(target).copy_(_on_host(source))
-        elif target.is_cpu or not target.is_floating_point():
-            _on_host(target).fill_(target.is_floating_point())
+        _on_host(target).copy_(_on_host(source))
         if target.is_cpu and non_blocking and target.is_contiguous():
             gpu.arriving.append((target, target.clone()))
             target.data.fill_(math.nan if target.is_floating_point() else 1)

@@ -2,10 +2,8 @@
 
 import functools
 import gc
-import sys
 import warnings
 import weakref
-from pathlib import Path
 
 import pytest
 import torch
@@ -13,12 +11,11 @@ from torch import nn
 
 import wavelet
 from tests.support import models
+from tests.support.held_memory import _peak_of
 from wavelet.devices import tensors_in
 from wavelet.exchange import BMUF, AllReduce, Alone, DreamDDP
 
 from .ranks import run
-
-sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
 
 pytestmark = pytest.mark.distributed
 
@@ -50,8 +47,6 @@ def measure(rank, size, cases):
 
 
 def _measure(rank, update, kind, arguments):
-    from helpers.held_memory import _peak_of
-
     before = bytes_of(storages())
     model = wide()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)

@@ -15,14 +15,11 @@ from pathlib import Path
 import torch
 
 import wavelet
+from tests.families.families import NUM_SAMPLES, families
+from tests.families.training import made
 from wavelet.jobs import FineTuning, load, suite
 from wavelet.testing import as_large_model
 from wavelet.tools.report.machine import machine
-
-sys.path.insert(0, str(Path(__file__).parents[2] / "benchmarks"))
-
-from helpers.families import NUM_SAMPLES, families
-from speed.models.run import made
 
 RECORD = Path(__file__).with_name("record.json")
 FAMILY_STEPS = 4

@@ -35,6 +35,7 @@ ACROSS_PACKAGES = {
     "benchmarks",
     "compat",
     "docs",
+    "families",
     "mutants",
     "platforms",
     "programs",

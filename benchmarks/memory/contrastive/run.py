@@ -23,9 +23,9 @@ from wavelet.tools.bench.turns import speedups
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from helpers.harness import run_script, store_case
-from helpers.trainer_cases import MINILM
 from helpers.trainer_sides import BANKING, TrainerSide, run_sides
 
+MINILM = "sentence-transformers/all-MiniLM-L6-v2"
 CASES = "cached", "scaling"
 TUNED_SIZES = 16, 8
 """The cached loss trims each of its mini-batches, so smaller ones than its default of 32 compute less padding."""
@@ -58,8 +58,8 @@ def train(side: dict[str, Any], systems: dict[str, tuple[int, dict[str, Any]]]) 
 
 def compare(title: str, systems: dict[str, tuple[int, dict[str, Any]]], data: Path, rounds: int) -> dict[str, Any]:
     """Print each system's speed in steps, relative to the first one's."""
-    sources = {name: "" if "budget" in options else None for name, (_, options) in systems.items()}
-    reports = run_sides(train, sources, data, rounds + 1, 1, systems=systems)
+    uses_wavelet = {name: "budget" in options for name, (_, options) in systems.items()}
+    reports = run_sides(train, uses_wavelet, data, rounds + 1, 1, systems=systems)
     seconds = {name: [each["seconds"] for each in found] for name, found in reports.items()}
     first, rows = next(iter(seconds.values())), []
     for name, own in seconds.items():
@@ -67,7 +67,7 @@ def compare(title: str, systems: dict[str, tuple[int, dict[str, Any]]], data: Pa
         peak = reports[name][-1]["peak_bytes"] / 2**20
         rows.append([name, spread(own[1:], ".1f"), spread(speeds), f"{own[0]:.1f}", f"{peak:.0f}"])
     print_markdown(title, ["System", "Seconds", "Speed", "First step", "Peak MiB"], rows)
-    print(*(f"{name}: {found[-1]['schedule']}" for name, found in reports.items() if sources[name] == ""), sep="\n")
+    print(*(f"{name}: {found[-1]['schedule']}" for name, found in reports.items() if uses_wavelet[name]), sep="\n")
     return {"systems": systems, "rounds": reports}
 
 

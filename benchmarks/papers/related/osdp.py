@@ -24,7 +24,7 @@ sys.path.insert(0, str(Path(__file__).parents[2]))  # The hosts load this file b
 
 from helpers import harness
 from helpers.two_ranks import elapsed, megabytes, timed
-from multi_rank.sharded.run import adamw, draw, loss, whole
+from papers.related.uneven_transformer import adamw, draw, loss, whole
 
 MEGABITS, LATENCY = 500, 1e-4
 """The link has the rate of the other benchmarks on two hosts, and the latency that `wavelet plan` assumes."""

@@ -1,90 +1,63 @@
-"""The speed of overlapped accumulation against its memory, for several margins of the interlock.
+"""The allocated memory and the busy cores over four accumulated batches, in one wave and in two.
 
-    python benchmarks/papers/valley/run.py
+    python benchmarks/papers/valley/run.py DATA
 
-Four batches of two of the paper's models add up their gradients, with skipping and all kernels off. All rows take
-turns on the same model, with the pool allocator, which counts the peak beyond the weights and one gradient.
+DATA is a folder with gsm8k-test.jsonl. The model is SmolLM2-135M with LoRA, whose small gradient leaves the activations
+in plain view. Skipping and the kernels are off. The median of three rounds is stored, for docs/pictures/valley.py.
 """
 
 from __future__ import annotations
 
 import argparse
-import math
+import os
 import sys
-from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import torch
 
-import wavelet
-from wavelet.devices.allocator import install_pool
-from wavelet.tools.bench import scripts
-from wavelet.tools.bench.paper.measuring import PaperSystem, measure, warm_up
-from wavelet.tools.bench.paper.models import MODELS, Size, loss_of
-from wavelet.tools.bench.turns import speedups
-from wavelet.waves.overlap import valley
+from wavelet.jobs import FineTuning, load
+from wavelet.tools.report.usage import Usage, usage_of_waves
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from helpers import harness
 
-PLAIN = "plain loop"
-CASES = {"resnet-50": Size(2, 224), "bert": Size(2, 64)}
-"""ResNet has the paper's images, since with small ones its weights' temporaries hide the activations."""
-MARGINS = 0.0, valley.MARGIN, 0.4, math.inf
+BATCHES, SAMPLES = 4, 2
+READINGS_PER_POINT = 5
+"""That leaves about one point for each pixel of the picture."""
 
 
-def compare(name: str, size: Size, rounds: int) -> dict[str, Any]:
-    device, paper_model = torch.device("cpu"), MODELS[name]
-    model = paper_model.build(device)
-    batches = [paper_model.batch(size, seed, device) for seed in range(4)]
-
-    def plainly() -> None:
-        for batch in batches:
-            loss_of(model, batch).backward()
-        model.zero_grad()
-
-    def overlapped(margin: float) -> None:
-        with mock.patch.object(valley, "MARGIN", margin):
-            engine.backward_many(batches)
-        model.zero_grad()
-
-    with wavelet.Wavelet(model, None, loss_of, microbatches=1) as engine:
-        systems = {PLAIN: PaperSystem(plainly, 4 * size.samples, model)}
-        for margin in MARGINS:
-            systems[f"margin {margin:g}"] = PaperSystem(partial(overlapped, margin), 4 * size.samples, model, engine)
-        for system in list(systems.values())[:2]:  # the other rows share that engine
-            warm_up(system, device)
-        return {"size": size, "rows": measure(systems, device, rounds)}
+def thinned(usage: Usage) -> dict[str, list[float]]:
+    """Join consecutive readings, and keep the most memory of each group."""
+    starts = range(0, len(usage.seconds), READINGS_PER_POINT)
+    groups = [slice(start, start + READINGS_PER_POINT) for start in starts]
+    return {
+        "seconds": [round(usage.seconds[group][-1], 4) for group in groups],
+        "allocated": [max(usage.allocated[group]) for group in groups],
+        "processor_seconds": [round(usage.processor_seconds[group][-1], 4) for group in groups],
+    }
 
 
-def report(name: str, rows: dict[str, Any]) -> None:
-    plain = rows[PLAIN]
-    table = [
-        [
-            system,
-            scripts.spread(speedups(row["seconds_per_sample"], over=plain["seconds_per_sample"])),
-            f"{row['step_bytes'] / plain['step_bytes']:.2f}",
-        ]
-        for system, row in rows.items()
-    ]
-    scripts.print_markdown(MODELS[name].title, ("", "Speed", "Step memory"), table)
+def measure(data: str) -> dict[str, Any]:
+    torch.set_flush_denormal(True)
+    job = load("lora", seed=0, batch_size=SAMPLES, fine_tuning=FineTuning(data))
+    usages = usage_of_waves(job, list(islice(job.loader, BATCHES)))
+    return {"threads": torch.get_num_threads(), "readings": {name: thinned(usage) for name, usage in usages.items()}}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("data")
     parser.add_argument("--json", type=Path, default=Path(__file__).with_name("results.json"))
     given = parser.parse_args()
-    install_pool()
-    torch.set_flush_denormal(True)
-    for name, size in CASES.items():
-        case = compare(name, size, given.rounds)
-        harness.store_case(given.json, name, {**harness.conditions(), **case})
-        report(name, case["rows"])
+    without_spinning = {**os.environ, "OMP_WAIT_POLICY": "PASSIVE"}  # or idle threads would count as busy
+    found = harness.call(measure, without_spinning, data=given.data)
+    harness.store_case(given.json, "lora", found)
+    for name, readings in found["readings"].items():
+        print(f"{name}: {readings['seconds'][-1]:.1f} s, at most {max(readings['allocated']) / 2**20:.0f} MiB")
 
 
 if __name__ == "__main__":
-    main()
+    harness.run_script(main)

@@ -144,9 +144,9 @@ def measure(case: str, rounds: int) -> dict[str, Any]:
 def compare(case: str, rounds: int, *, bf16: bool) -> dict[str, Any]:
     peers = (AUTOCAST, *PEERS) if bf16 else PEERS
     names = (AS_WRITTEN, *peers, DEFAULT) if case in OWN_LOOPS else (TUNED, DEFAULT)
-    sources = {name: "" if name == DEFAULT else None for name in names}
+    sides = {name: name == DEFAULT for name in names}
     num_ranks, per_turn = 2 if case == "ddp" else 1, job_of(case).steps_per_turn
-    reports = run_sides(train, sources, Path(), 1 + rounds, per_turn, num_ranks, case=case, bf16=bf16)
+    reports = run_sides(train, sides, Path(), 1 + rounds, per_turn, num_ranks, case=case, bf16=bf16)
     systems = {name: summary_of(turns, steps_per_turn=per_turn) for name, turns in reports.items()}
     return {"systems": systems, "schedule": reports[DEFAULT][-1]["schedule"]}
 

@@ -131,16 +131,16 @@ def measure(case: str, data: Path, rounds: int) -> dict[str, Any]:
 def compare(case: str, data: Path, rounds: int, *, bf16: bool) -> dict[str, Any]:
     chosen = harness.call(choose_peers, os.environ, case=case, data=data, bf16=bf16)
     peers = (AUTOCAST, *PEERS) if bf16 else PEERS
-    sources: dict[str, str | None] = {AS_WRITTEN: None, **dict.fromkeys(peers), DEFAULT: ""}
+    sides = {name: name == DEFAULT for name in (AS_WRITTEN, *peers, DEFAULT)}
     if not chosen["flattens"]:
-        del sources[FLATTENED]
+        del sides[FLATTENED]
     if case == LARGE_LORA:  # a fifth copy would not fit in 24 GiB
-        del sources[COMPILED]
+        del sides[COMPILED]
         if bf16 and chosen["flattens"]:
-            del sources[SORTED]
+            del sides[SORTED]
     per_round = 1 if case == LARGE_LORA else suite.JOBS[case].steps
     num_turns = FIRST_STEPS + rounds * per_round
-    reports = run_sides(train, sources, data, num_turns, 1, case=case, chosen=chosen, bf16=bf16)
+    reports = run_sides(train, sides, data, num_turns, 1, case=case, chosen=chosen, bf16=bf16)
     systems = {
         name: summary_of(turns, first_turns=FIRST_STEPS, turns_per_round=per_round) for name, turns in reports.items()
     }

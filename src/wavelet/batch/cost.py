@@ -40,10 +40,9 @@ PER_CAST = 50
 """The work of making a 16-bit copy of one weight, which under autocast each microbatch does again."""
 PER_OPERATOR = 1.3e6
 """The work that a thread of each wave could do, in a forward and its backward, while the host calls one operator.
-An AMD EPYC core does about 80 GFLOPS, and there benchmarks/overhead/host_time finds nearly 20 microseconds, to which
-verifying adds a third. Its stored result is from an Intel Xeon at 2 GHz, whose calls take about twice as long."""
+An AMD EPYC core does about 80 GFLOPS, and such a call takes it about 25 microseconds."""
 PER_REWRITTEN = 2.9e6
-"""`PER_OPERATOR` for a forward that skips tokens, for which that benchmark finds 30 microseconds more on the EPYC."""
+"""`PER_OPERATOR` for a forward that skips tokens, whose calls take 30 microseconds more on the EPYC."""
 PER_BYTE = 800
 """The work of one thread while a byte is all-reduced on a slow link, of about 500 Mbit/s."""
 MAX_MICROBATCHES = 16

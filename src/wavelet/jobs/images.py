@@ -31,7 +31,7 @@ _HIGH_RATE, _DINOV2_RATE, _CAUTIOUS_RATE = 1e-4, 2e-6, 1e-5
 """The learning rates of pretrained weights. ResNets and ViT gain from a rate at which DINOv2 forgets what it knows.
 Other models are not measured, and get a rate between the two."""
 _HEAD_RATE = 1e-2
-"""The learning rate of a new head. ``benchmarks/speed/learning_rates`` compares these rates with others."""
+"""The learning rate of a new head. In a short run, it learns too little at the pretrained weights' rate."""
 _ONE_RATE = 2e-4
 """The learning rate of all weights until the job's ``default_rates`` are applied."""
 _MIN_DRAFT_SIZE = 512

@@ -40,7 +40,7 @@ _NUM_SAMPLES_TO_FIT_HEAD = 32
 _RGB = 3
 _WEIGHT_DECAY = 0.01
 _RATE, _HEAD_RATE = 5e-5, 2e-3
-"""The learning rates of a text model and of its new head; ``benchmarks/speed/learning_rates`` compares others."""
+"""The learning rates of a text model and of its new head. A head of two layers fails at five times that rate."""
 CLASSES_FILE = "classes.json"
 """The file that lists a classifier's classes beside a saved adapter, which lacks the model's configuration."""
 

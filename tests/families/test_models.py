@@ -1,22 +1,17 @@
-"""The models that people have: what the documentation's table says of each."""
+"""Each family gets the plain loop's gradient, reproducibly, and also under its smallest budget."""
 
 import re
-import sys
 from dataclasses import replace
-from pathlib import Path
 from unittest import mock
 
 import pytest
 import torch
 
 import wavelet
+from tests.families.families import NUM_SAMPLES, families
+from tests.families.training import gradient_error, reproducible
 from wavelet.engine.runner.budget.fitting import Fitting
 from wavelet.testing import as_large_model
-
-sys.path.insert(0, str(Path(__file__).parents[2] / "benchmarks"))
-
-from helpers.families import NUM_SAMPLES, families
-from speed.models.run import gradient_error, reproducible
 
 WHOLE = ("ResNet", "MoCo", "weight and spectral", "compiled")
 """The families that couple samples, write state or are compiled. All others can be split, even if they draw noise."""

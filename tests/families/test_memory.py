@@ -2,20 +2,16 @@
 
 import itertools
 import json
-import sys
-from pathlib import Path
 
 import pytest
 
 import wavelet
 import wavelet.jobs
-
-sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
+from tests.families.training import budget_kept, built_in
+from tests.support.held_memory import _peak_of, most_held
 
 pytest.importorskip("memray")
 
-from helpers.held_memory import _peak_of, most_held
-from speed.models.run import budget_kept, built_in
 
 CASES = [("digits-cnn", "1.0x"), ("digits-mobile", "1.25x"), ("char-lstm", "2.0x")]
 
@@ -40,7 +36,7 @@ def test_memray_sees_no_more_than_was_promised(name, budget):
     assert measured - plan.resting_bytes >= 0.5 * plan.one_wave_step_bytes, "or nothing was measured"
 
 
-def test_the_table_of_models_measures_the_default_rule():
+def test_the_default_rule_keeps_its_budget_too():
     family = built_in("char-lstm")
     assert 0.5 < budget_kept(family, [family.batch(0)] * 2) <= 1
 

@@ -1,0 +1,1 @@
+"""Small models of the families that people train, each through the default engine and under a budget."""
