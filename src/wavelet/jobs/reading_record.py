@@ -16,6 +16,7 @@ from wavelet._utils.formats.versions import NewerFormatError, refuse_newer
 from wavelet.jobs.data.examples import Examples
 from wavelet.jobs.data.image_files import ImageDecoding
 from wavelet.jobs.data.names import normalize
+from wavelet.jobs.data.values import warn_of_data
 from wavelet.jobs.held_out import checksums_of_inputs
 from wavelet.jobs.settings import FineTuning, TrainingData
 
@@ -143,6 +144,8 @@ class ReadingRecord:
     def applied_to(self, given: FineTuning) -> FineTuning:
         """Return `given` with the recorded options, except where it has its own for the same purpose."""
         options = dict(self.options)
+        if "encoding" in options and given.encoding is None:
+            warn_of_data(f"A file that is not UTF-8 is read as {options['encoding']}, unless you give --encoding.")
         own_roles = roles_named_by(given)
         for role, names in _OPTIONS_BY_ROLE.items():
             if role in own_roles:

@@ -141,6 +141,15 @@ def test_predict_reads_a_labelled_text_file_as_train_did(separator, capsys):
     assert column("text", predict("model --data a.txt --text-column text")) == Path("a.txt").read_text().splitlines()
 
 
+def test_a_numbered_column_is_not_cut_at_the_commas_of_some_texts(capsys):
+    save_classifier("model", ["no", "yes"])
+    Path("a.csv").write_text("an oak, an elm\nan ash, a fir\na yew\n")
+    assert run(["predict", "model", "--data", "a.csv", "--text", "{1}"]) == 2
+    assert "put double quotes around a text" in " ".join(capsys.readouterr().err.split())
+    Path("a.csv").write_text('"an oak, an elm"\n"an ash, a fir"\na yew\n')
+    assert column("text", predict("model --data a.csv --text {1}")) == ["an oak, an elm", "an ash, a fir", "a yew"]
+
+
 def test_a_saved_run_and_its_model_remember_the_encoding(capsys):
     content = "text,label\n" + "".join(f"дуб {n},{('да', 'нет')[n % 2]}\n" for n in range(20))
     Path("a.csv").write_bytes(content.encode("cp1251"))
@@ -151,4 +160,5 @@ def test_a_saved_run_and_its_model_remember_the_encoding(capsys):
     assert "holds no checkpoint of step 7" in capsys.readouterr().err
     for name in ("a.csv", "utf8.csv"):
         assert column("text", predict(f"out --data {name}"))[0] == "дуб 0"
+        assert "is read as cp1251" in capsys.readouterr().err
         assert {score["label"] for score in evaluate(f"out --data {name}")["classes"]} <= {"да", "нет"}

@@ -121,6 +121,8 @@ def table_records(lines: Sequence[str], suffix: str, wanted: Wanted) -> Iterator
         if is_numbered or wanted.images:
             return tagged.labelled_lines(lines, labelled)
         raise tagged.has_labels(lines, labelled)
+    if is_numbered and is_table and has_commas_of_prose and len(groups) == 1 and len(set(map(len, rows))) > 1:
+        raise ValueError("its rows differ in their numbers of commas: put double quotes around a text that has one")
     if is_numbered:
         numbers = [cell for cell in rows[0] if cell]  # pandas writes 0, 1 and so on for columns without names
         counts = len(numbers) > 1 and any(numbers == [str(n + base) for n in range(len(numbers))] for base in (0, 1))
