@@ -1,6 +1,5 @@
 """On a processor with bf16 units, the choices follow the speed of the products and the cost of casting weights."""
 
-import warnings
 from contextlib import nullcontext
 from functools import partial
 
@@ -99,42 +98,30 @@ def classify(model, batch):
 
 @pytest.mark.usefixtures("large_models")
 @pytest.mark.parametrize("precision", ["option", "around the step", "weights"])
-def test_a_convolutional_network_in_16_bits_runs_plainly_and_gets_advice(precision, monkeypatch):
-    imitate(monkeypatch, **WITH_AMX)
+def test_a_convolutional_network_in_bfloat16_gets_channels_last(precision, monkeypatch):
+    imitate(monkeypatch, **WITH_BF16_VECTORS)
     dtype = torch.bfloat16 if precision == "weights" else torch.float32
     model = resnet().to(dtype)
     with (
-        pytest.warns(wavelet.WaveletWarning, match="torch.channels_last") as caught,
         wavelet.Wavelet(model, None, classify, autocast=torch.bfloat16 if precision == "option" else None) as engine,
         in_bfloat16(enabled=precision == "around the step"),
     ):
-        for number in range(2):
-            model.zero_grad()
-            engine.backward(images(number, dtype))
+        engine.backward(images(0, dtype))
+    assert "channels-last" in engine.schedule.rewritten
     found = gradients(model)
     with in_bfloat16(enabled=precision != "weights"):
-        plain = classify(model, images(1, dtype))
+        plain = classify(model, images(0, dtype))
     plain.backward()
-    assert_close(found, gradients(model), 0)
-    assert len(caught) == 1
+    assert_close(found, gradients(model), 0.05)
 
 
 @pytest.mark.usefixtures("large_models")
-@pytest.mark.filterwarnings("ignore:Wavelet leaves convolutions")
-def test_the_kernels_come_back_in_float32():
+@pytest.mark.parametrize("units", [WITHOUT_BF16, WITH_AMX], ids=["no units", "AMX"])
+def test_on_other_processors_the_kernels_come_back_in_float32(units, monkeypatch):
+    imitate(monkeypatch, **units)
     with wavelet.Wavelet(resnet(), None, classify) as engine:
         with in_bfloat16():
             engine.backward(images(0))
         assert "channels-last" not in engine.schedule.rewritten
         engine.backward(images(1))
     assert "channels-last" in engine.schedule.rewritten
-
-
-@pytest.mark.usefixtures("large_models")
-def test_a_network_that_is_channels_last_gets_no_advice(monkeypatch):
-    imitate(monkeypatch, **WITH_AMX)
-    model = resnet().to(memory_format=torch.channels_last)
-    with warnings.catch_warnings(), wavelet.Wavelet(model, None, classify, autocast=torch.bfloat16) as engine:
-        warnings.simplefilter("error")
-        engine.backward(images(0))
-    assert not engine.schedule.rewritten

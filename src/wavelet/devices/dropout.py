@@ -32,14 +32,9 @@ class Mask(NamedTuple):
         """Draw the seed of a new mask, which advances torch's generator by one number."""
         return cls(rate, int(torch.randint(_NUM_SEEDS, (), device="cpu")))
 
-    def apply(self, values: Tensor, num_rows: int | None = None, rows: Tensor | None = None) -> Tensor:
-        """Zero the dropped elements of ``values``, and scale up the others.
-
-        If ``values`` holds only ``rows`` of a tensor with ``num_rows`` rows, the whole mask is drawn and those rows are
-        selected from it. So a row's mask does not depend on which others are computed.
-        """
-        kept = self.kept(values.shape if num_rows is None else (num_rows, *values.shape[1:]))
-        return (values * (kept if rows is None else kept[rows])).mul_(self.gain)
+    def apply(self, values: Tensor) -> Tensor:
+        """Zero the dropped elements of ``values``, and scale up the others."""
+        return (values * self.kept(values.shape)).mul_(self.gain)
 
     def kept(self, shape: Sequence[int]) -> Tensor:
         """Return 1 for each kept element and 0 for the others, as bytes, by which the CPU multiplies fastest."""

@@ -144,8 +144,12 @@ def test_without_the_compiled_libraries_only_the_layout_changes(monkeypatch):
 
 @pytest.mark.parametrize(
     "context",
-    [partial(torch.autocast, "cpu"), torch.autograd.graph.save_on_cpu, torch.autograd.forward_ad.dual_level],
-    ids=["autocast", "saved-tensor hooks", "forward derivatives"],
+    [
+        partial(torch.autocast, "cpu", torch.float16),
+        torch.autograd.graph.save_on_cpu,
+        torch.autograd.forward_ad.dual_level,
+    ],
+    ids=["float16", "saved-tensor hooks", "forward derivatives"],
 )
 def test_torch_runs_alone_where_it_is_faster_or_observed(context):
     def step(model):

@@ -78,11 +78,11 @@ def has_usual_dispatch() -> bool:
     A default device is a function mode too, but changes no operator that is given a device. A `Bystander` does not
     count either.
     """
-    dispatch_modes = map(torch._C._get_dispatch_stack_at, range(torch._C._len_torch_dispatch_stack()))
-    if not all(isinstance(mode, Bystander) for mode in dispatch_modes) or is_in_transform():
+    if is_in_transform() or forward_ad._current_level >= 0 or torch._C._is_tracing():
         return False
-    if forward_ad._current_level >= 0 or torch._C._is_tracing():
-        return False
+    for place in range(torch._C._len_torch_dispatch_stack()):  # every operator asks, and a generator is slower
+        if not isinstance(torch._C._get_dispatch_stack_at(place), Bystander):
+            return False
     if not num_function_modes():
         return True
     return all(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -13,7 +13,6 @@ from torch.utils import _python_dispatch, _pytree
 
 TorchDispatchMode = _python_dispatch.TorchDispatchMode
 without_subclass_overrides = torch._C.DisableTorchFunctionSubclass
-without_dispatch_modes = _python_dispatch._disable_current_modes
 tree_leaves = _pytree.tree_leaves
 tree_map_only = _pytree.tree_map_only
 _NO_MEMORY = "an extension reads the memory of a tensor that is not computed yet"
@@ -35,9 +34,13 @@ def outside_all_modes() -> Iterator[None]:
     with ExitStack() as stack:
         for _ in range(torch._C._len_torch_function_stack()):
             stack.enter_context(torch.overrides._pop_mode_temporarily())
-        if torch._C._len_torch_dispatch_stack():
-            stack.enter_context(without_dispatch_modes())
+        stack.enter_context(without_dispatch_modes())
         yield
+
+
+def without_dispatch_modes() -> AbstractContextManager[Any]:
+    """Suspend this thread's dispatch modes. Torch's own context is slow, and imports its tracers, even without any."""
+    return _python_dispatch._disable_current_modes() if torch._C._len_torch_dispatch_stack() else nullcontext()
 
 
 def sparse_parts(tensor: Tensor) -> list[Tensor]:

@@ -19,7 +19,7 @@ _MIN_PORTABLE_WORK = 3
 operators for each sample."""
 _MAX_SHARE_IF_SLOWER = 0.35
 """The largest share of computed scores at which our kernel gains, where torch's is about twice as fast per score.
-That holds against our portable kernel, and may hold on a processor with 16-bit products."""
+That holds against our portable kernel, and may hold on AMX and on Arm BF16."""
 _MAX_SHARE_BESIDE_MATRIX_UNIT = 0.15
 """The largest share where torch multiplies on Apple's matrix unit, which is up to five times as fast as four cores."""
 _MAX_SHARE_WITH_MASK = 0.6
@@ -54,6 +54,8 @@ def is_faster(
     if processor.current().has_apple_unit:
         return share <= _MAX_SHARE_BESIDE_MATRIX_UNIT
     has_faster_products = processor.current().product_speed(call.dtype) > 1
+    if has_faster_products and processor.current().bf16_units is processor.Bf16Units.AVX512 and is_native():
+        return True  # torch's kernel for bfloat16 is slower there than ours, which computes in float32
     if not is_native() or has_faster_products or _suits_blocks_of_mkl(call):
         return share <= _MAX_SHARE_IF_SLOWER
     if not ranges.is_exact:

@@ -50,9 +50,18 @@ def are_large_filters(weight: Any) -> bool:
     return min(len(weight), weight.shape[1:].numel()) >= MIN_FEATURES
 
 
-def rounds_convolutions() -> bool:
-    """Whether torch would now convolve float32 images in 16 bits, which is faster than any of these kernels."""
-    return torch.is_autocast_enabled("cpu") or processor.current().rounding_of_float32("conv") is not None
+def suits_precision() -> bool:
+    """Whether torch would now convolve in unrounded float32, or in bfloat16 on AVX-512."""
+    if torch.is_autocast_enabled("cpu"):
+        return torch.get_autocast_dtype("cpu") == torch.bfloat16 and _has_avx512_bf16()
+    return processor.current().rounding_of_float32("conv") is None
+
+
+def has_image_dtype(value: Any) -> bool:
+    """Whether a value is a tensor in plain memory, with a dtype in which channels-last is faster."""
+    if not is_plain_memory(value):
+        return False
+    return value.dtype == torch.float32 or (value.dtype == torch.bfloat16 and _has_avx512_bf16())
 
 
 def is_float32(value: Any) -> bool:
@@ -77,6 +86,12 @@ def window_of(images: Tensor, sizes: Any, strides: Any, paddings: Any, dilations
         return None
     window = SquareWindow(size, stride, padding)
     return window if min(window.output_sides(images.shape)) > 0 else None
+
+
+def _has_avx512_bf16() -> bool:
+    """Other units for bfloat16 have other kernels in oneDNN, whose faults in channels-last are not known."""
+    cpu = processor.current()
+    return cpu.bf16_units is processor.Bf16Units.AVX512 and not cpu.lacks_units_for(torch.bfloat16)
 
 
 def _of_both_sides(setting: Any) -> int | None:

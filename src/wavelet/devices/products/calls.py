@@ -68,12 +68,17 @@ def as_torch_saves_it(call: LinearCall, dtype: torch.dtype) -> Tensor:
     with without_modes():
         if weight.dtype == dtype:  # the view that ``F.linear`` takes outlasts an assignment to ``.data``
             return weight.view_as(weight) if call.transposes else weight
-        rounded = weight.to(dtype)
-        with without_dispatch_modes():  # selective checkpointing must see the same operators when it recomputes
-            earlier = _ROUNDED.setdefault(id(weight), rounded)
-            if earlier is not rounded and earlier.dtype == dtype and torch.equal(earlier, rounded):
-                rounded.data = earlier.data
-        return rounded
+        return rounded_copy(weight, dtype)
+
+
+def rounded_copy(weight: Tensor, dtype: torch.dtype) -> Tensor:
+    """Return a weight as autocast casts it to another dtype."""
+    rounded = weight.to(dtype)
+    with without_dispatch_modes():  # selective checkpointing must see the same operators when it recomputes
+        earlier = _ROUNDED.setdefault(id(weight), rounded)
+        if earlier is not rounded and earlier.dtype == dtype and torch.equal(earlier, rounded):
+            rounded.data = earlier.data
+    return rounded
 
 
 def dtype_in_16_bits(call: LinearCall) -> torch.dtype | None:

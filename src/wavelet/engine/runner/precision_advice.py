@@ -1,12 +1,10 @@
-"""Tells the user, once, what would be faster than the way in which a model computes in 16 bits on this processor."""
+"""Tells the user, once, if float32 would be faster than the 16 bits in which a model computes."""
 
 from __future__ import annotations
 
 import torch
-from torch import nn
 
 from wavelet._utils._torch import processor
-from wavelet._utils._torch.modules import own_parameter
 from wavelet._utils.text.warnings import WaveletWarning, warn
 from wavelet.engine.common.options import Options
 from wavelet.engine.runner.loss import is_autocast
@@ -16,10 +14,6 @@ _USE_FLOAT32 = (
     "this processor has no units for bfloat16 or float16, so torch computes several times faster in float32. Set "
     "bf16=False in the trainer's arguments (TRL's default is True), or leave out autocast, and load the weights in "
     "float32."
-)
-_USE_CHANNELS_LAST = (
-    "Wavelet leaves convolutions in 16 bits to torch. On a processor with bf16 units, "
-    "model.to(memory_format=torch.channels_last) makes them faster."
 )
 
 
@@ -36,15 +30,6 @@ class PrecisionAdvice:
         is_16_bits = has_seen_16_bits or self._model.has_16_bit_weights or is_autocast(self._model, self._options)
         if self._is_given or not is_16_bits:
             return
-        cpu = processor.current()
-        if cpu.lacks_units_for(torch.bfloat16):
-            self._is_given = True
+        self._is_given = True
+        if processor.current().lacks_units_for(torch.bfloat16):
             warn(_USE_FLOAT32, WaveletWarning)
-        elif cpu.has_bf16_units:
-            self._is_given = True
-            if not self._is_channels_last():
-                warn(_USE_CHANNELS_LAST, WaveletWarning)
-
-    def _is_channels_last(self) -> bool:
-        weights = (own_parameter(layer, "weight") for layer in self._model.tree.of_kind(nn.Conv2d))
-        return all(weight is None or weight.is_contiguous(memory_format=torch.channels_last) for weight in weights)

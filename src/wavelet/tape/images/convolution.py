@@ -15,7 +15,9 @@ from wavelet.devices.convolutional.native import ImageKernels
 from wavelet.devices.convolutional.safe import is_safe_call
 from wavelet.devices.convolutional.strides import has_usual_order, is_channels_last, with_usual_strides
 from wavelet.devices.convolutional.subclasses import InsideSubclass, may_gain_inside_subclass
+from wavelet.devices.convolutional.widened import Widened, gains_if_widened
 from wavelet.devices.products import selection, split
+from wavelet.devices.products.calls import rounded_copy
 from wavelet.tape import audit
 from wavelet.tape.forward import ForwardPass, handles
 from wavelet.tape.images.convolution_node import ConvolutionPlan, ConvolutionSettings, KernelConvolution
@@ -43,18 +45,24 @@ def _convolution(forward: ForwardPass, func: Any, args: tuple[Any, ...], kwargs:
     settings = _settings_of(weight, is_transposed=is_transposed, **options)
     if settings is None or not _fit(images, weight, bias, settings) or not is_safe_call(func, args, kwargs):
         return None
+    dtype = _dtype_of_call(images, weight, bias)
+    if dtype is None or (dtype == torch.bfloat16 and not _is_safe_in_bfloat16(images, weight, settings)):
+        return None
     if operand.needs_copy:
         note_conversion(forward)
 
-    kernels = operand.kernels(forward, calls.WORK_PER_ELEMENT)
-    algorithm = None if kernels is None else _algorithm(forward, kernels, images, weight, settings)
+    kernels = operand.kernels(forward, calls.WORK_PER_ELEMENT, widens=True)
+    algorithm = None if kernels is None else _algorithm(forward, kernels, images, weight, settings, dtype)
     if algorithm is None and operand.state is None and not operand.is_converted and not is_in_checkpoint():
         return None  # torch would do the same with less host time
-    origin = None if kernels is None else _recomputed_origin(operand, weight, settings)
+    origin = None if kernels is None or dtype != torch.float32 else _recomputed_origin(operand, weight, settings)
     if origin is not None and operand.state is not None:
         operand.state.is_recomputed = True
     plan = ConvolutionPlan(settings, kernels, algorithm, operand.is_converted, operand.needs_copy)
-    result = apply_own(KernelConvolution, operand.read(is_saved=origin is None), weight, bias, plan, origin)
+    images = operand.read(is_saved=origin is None)
+    if dtype != torch.float32:
+        images, weight, bias = _rounded(images, weight, bias, dtype)
+    result = apply_own(KernelConvolution, images, weight, bias, plan, origin)
 
     counts = forward.savings.kernels
     if operand.is_converted:
@@ -86,7 +94,7 @@ def _exposed_convolution(forward: ForwardPass, func: Any, args: tuple[Any, ...],
 
 def _suits_layout(weight: Any, operand: ImageOperand) -> bool:
     """A channels-last weight makes the plain loop's result channels-last, whatever the layout of the images."""
-    if not calls.is_float32(weight) or weight.dim() != 4 or not weight.numel():
+    if not calls.has_image_dtype(weight) or weight.dim() != 4 or not weight.numel():
         return False
     return has_usual_order(weight) or (not operand.is_converted and is_channels_last(weight))
 
@@ -126,17 +134,49 @@ def _pair(setting: Any, *, lowest: int) -> tuple[int, int] | None:
 def _fit(images: Tensor, weight: Tensor, bias: Any, settings: ConvolutionSettings) -> bool:
     channels = len(weight) if settings.is_transposed else weight.size(1) * settings.groups
     has_whole_groups = len(weight) % settings.groups == 0
-    return channels == images.size(1) and has_whole_groups and calls.are_vectors(settings.num_filters(weight), bias)
+    has_valid_bias = bias is None or (calls.has_image_dtype(bias) and bias.shape == (settings.num_filters(weight),))
+    return channels == images.size(1) and has_whole_groups and has_valid_bias
+
+
+def _dtype_of_call(images: Tensor, weight: Tensor, bias: Tensor | None) -> torch.dtype | None:
+    """Return the dtype in which torch would convolve, or None if it would refuse a mix."""
+    if torch.is_autocast_enabled("cpu"):
+        return torch.get_autocast_dtype("cpu")
+    return images.dtype if images.dtype == weight.dtype and (bias is None or bias.dtype == weight.dtype) else None
+
+
+def _is_safe_in_bfloat16(images: Tensor, weight: Tensor, settings: ConvolutionSettings) -> bool:
+    """Whether a call is of the usual kind, for which torch is known to be right in channels-last.
+
+    Its weight gradient reads uninitialized memory with a dilation, or if the images are no wider than the stride.
+    """
+    is_usual = not settings.is_transposed and settings.dilation == (1, 1) and settings.stride in ((1, 1), (2, 2))
+    return is_usual and weight.size(2) == weight.size(3) and images.size(3) > settings.stride[1]
+
+
+def _rounded(
+    images: Tensor, weight: Tensor, bias: Tensor | None, dtype: torch.dtype
+) -> tuple[Tensor, Tensor, Tensor | None]:
+    """Cast the operands as autocast would."""
+    weight = weight if weight.dtype == dtype else rounded_copy(weight, dtype)
+    return images.to(dtype), weight, None if bias is None else bias.to(dtype)
 
 
 def _algorithm(
-    forward: ForwardPass, kernels: ImageKernels, images: Tensor, weight: Tensor, settings: ConvolutionSettings
-) -> DirectSum | None:
+    forward: ForwardPass,
+    kernels: ImageKernels,
+    images: Tensor,
+    weight: Tensor,
+    settings: ConvolutionSettings,
+    dtype: torch.dtype,
+) -> DirectSum | Widened | None:
     """Return an algorithm that is faster than torch's, if there is one."""
     window = calls.window_of(images, weight.shape[2:], settings.stride, settings.padding, settings.dilation)
     if window is None or settings.is_transposed:
         return None
     kind = algorithm_for(images, weight, window, settings.groups)
+    if dtype != torch.float32:
+        return Widened(kind(kernels, window, settings.groups)) if gains_if_widened(kind, weight, window) else None
     if not issubclass(kind, Pointwise):
         return None if kind is DirectSum else kind(kernels, window, settings.groups)
     may_use_tiles = forward.switches.fast_products and selection.uses_tiles() and calls.are_large_filters(weight)

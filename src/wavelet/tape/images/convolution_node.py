@@ -11,12 +11,12 @@ from wavelet._utils._torch.autograd import SelfContainedFunction
 from wavelet._utils._torch.nodes import is_gradient_wanted
 from wavelet._utils._torch.tensors import is_plain_memory
 from wavelet.devices.convolutional.algorithms import ConvolutionGradients, DirectSum, Needs
-from wavelet.devices.convolutional.calls import is_float32
 from wavelet.devices.convolutional.fusion import Normalized
 from wavelet.devices.convolutional.library import channels_last
 from wavelet.devices.convolutional.native import ImageKernels
 from wavelet.devices.convolutional.normalization import Normalization, Unnormalized
 from wavelet.devices.convolutional.strides import with_channels_last_strides, with_usual_strides
+from wavelet.devices.convolutional.widened import Widened
 from wavelet.tape.images.gradients import Gradients, for_node, for_torch, is_ordinary_backward
 from wavelet.tape.images.hidden import is_dropped
 from wavelet.tape.images.origins import Origin
@@ -58,7 +58,7 @@ class ConvolutionPlan(NamedTuple):
 
     settings: ConvolutionSettings
     kernels: ImageKernels | None
-    algorithm: DirectSum | None
+    algorithm: DirectSum | Widened | None
     is_converted: bool
     needs_copy: bool
 
@@ -71,6 +71,7 @@ class KernelConvolution(SelfContainedFunction):
         ctx: Any, images: Tensor, weight: Tensor, bias: Tensor | None, plan: ConvolutionPlan, origin: Origin | None
     ) -> Tensor:
         ctx.plan, ctx.shapes, ctx.arity_in_torch = plan, (images.shape, weight.shape), (3, 1)
+        ctx.dtype = images.dtype
         ctx.set_materialize_grads(False)
         if origin is None:
             ctx.save_for_backward(images, weight)
@@ -96,10 +97,11 @@ class KernelConvolution(SelfContainedFunction):
         needs_bias = ctx.needs_input_grad[2] and is_gradient_wanted(ctx, 2)
 
         # An assignment to ``.data`` may have changed an operand such that a kernel would read out of bounds.
-        are_unchanged = (images.shape, weight.shape) == ctx.shapes and is_float32(images) and is_float32(weight)
+        are_readable = all(is_plain_memory(operand) and operand.dtype == ctx.dtype for operand in (images, weight))
+        are_unchanged = are_readable and (images.shape, weight.shape) == ctx.shapes
         if not any(needs):
             grad_images = grad_weight = None
-        elif are_unchanged and is_ordinary_backward(gradient):
+        elif are_unchanged and is_ordinary_backward(gradient, ctx.dtype):
             gradient = channels_last(gradient)
             grad_images, grad_weight = _in_channels_last(plan, gradient, images, weight, needs, origin)
         else:
@@ -119,7 +121,7 @@ def _in_channels_last(
     elif origin is not None:
         assert plan.kernels is not None
         norm, _, (bounds, is_silu) = origin
-        if plan.algorithm is not None and norm.settings.groups is None and not is_silu:
+        if isinstance(plan.algorithm, DirectSum) and norm.settings.groups is None and not is_silu:
             unnormalized = Unnormalized(norm.statistics, *bounds)
             if found := plan.algorithm.gradients_behind(gradient, norm.images, unnormalized, weight, needs):
                 return found

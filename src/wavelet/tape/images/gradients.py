@@ -12,7 +12,6 @@ from torch import Tensor
 
 from wavelet._utils._torch.interception import has_forward_derivatives, is_in_transform
 from wavelet._utils._torch.tensors import is_plain_memory
-from wavelet.devices.convolutional.calls import is_float32
 from wavelet.devices.convolutional.library import channels_last
 from wavelet.devices.convolutional.strides import has_usual_order, with_usual_strides
 
@@ -28,11 +27,11 @@ def in_usual_order(gradient: Tensor | None) -> Any:
     return with_usual_strides(gradient)
 
 
-def is_ordinary_backward(gradient: Tensor) -> bool:
+def is_ordinary_backward(gradient: Tensor, dtype: torch.dtype = torch.float32) -> bool:
     """Whether a kernel may take a gradient. It has no derivative, cannot be batched, and knows nothing of autocast."""
     if torch.is_grad_enabled() or torch.is_autocast_enabled("cpu") or is_in_transform() or has_forward_derivatives():
         return False
-    return is_float32(gradient)
+    return is_plain_memory(gradient) and gradient.dtype == dtype
 
 
 def for_torch(operand: Tensor, *, is_converted: bool) -> Tensor:

@@ -9,13 +9,13 @@ from __future__ import annotations
 import sys
 import threading
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from wavelet._utils._torch.ambient import has_usual_dispatch, never_compiled
+from wavelet._utils._torch.ambient import never_compiled
 from wavelet._utils._torch.autograd import is_in_backward
 from wavelet._utils._torch.interception import is_in_checkpoint, outside_transforms, without_modes
 from wavelet._utils._torch.nodes import redirect_saved_result
@@ -144,7 +144,7 @@ class HiddenImages:
 @contextmanager
 def _unobserved() -> Iterator[None]:
     """Surround operators that the plain loop does not have, and that may run inside any mode or transform."""
-    with without_modes(), outside_transforms(), nullcontext() if has_usual_dispatch() else without_dispatch_modes():
+    with without_modes(), outside_transforms(), without_dispatch_modes():
         yield
 
 

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar
 from weakref import WeakSet
 
+import torch
 from torch import Tensor
 
 from wavelet._utils._torch.ambient import is_in_function
@@ -45,11 +46,11 @@ def may_hide() -> bool:
 
     A custom function must return ordinary tensors, and a saved-tensor hook of the user's would see the layout.
     """
-    return not (is_in_function() or has_users_saved_tensor_hooks() or calls.rounds_convolutions())
+    return not (is_in_function() or has_users_saved_tensor_hooks()) and calls.suits_precision()
 
 
 class ImageOperand(NamedTuple):
-    """The float32 images that a kernel gets.
+    """The images that a kernel gets.
 
     Args:
         values: An ordinary tensor.
@@ -67,7 +68,7 @@ class ImageOperand(NamedTuple):
         if type(images) is ImageTensor:
             state = hidden_state(images)
             return None if state is None else cls(state.values, state, state.is_converted)
-        if not may_hide() or not calls.is_float32(images) or images.dim() != 4:
+        if not may_hide() or not calls.has_image_dtype(images) or images.dim() != 4:
             return None
         if has_two_layouts(images.shape) and is_channels_last(images):
             return cls(images, None, is_converted=False) if forward.switches.fast_convolutions else None
@@ -84,15 +85,22 @@ class ImageOperand(NamedTuple):
         """Return the values for a node, which may need their memory."""
         return self.values if self.state is None else self.state.read(is_saved=is_saved)
 
-    def kernels(self, forward: ForwardPass, work_per_element: float) -> ImageKernels | None:
-        """Return the kernels if they are on and available, and the images are large enough to pay for them."""
+    def kernels(self, forward: ForwardPass, work_per_element: float, *, widens: bool = False) -> ImageKernels | None:
+        """Return the kernels if they are on and available, and the images are large enough to pay for them.
+
+        They take only float32, so other images get them only from a caller that ``widens`` those.
+        """
+        if self.values.dtype != torch.float32 and not widens:
+            return None
         is_large = work_per_element * self.values.numel() > cost.MIN_WORK
         return image_kernels() if is_large and forward.switches.fast_convolutions else None
 
 
 def converts_for_convolution(images: Tensor, weight: Tensor, *, is_transposed: bool) -> bool:
     """Whether a convolution gains from converting ordinary images."""
-    return is_in_checkpoint() or _pays_for_conversion(images, weight.numel(), weight.size(1 if is_transposed else 0))
+    # A stem's few channels count as a whole vector, since the next layer would have a much larger input to convert.
+    num_weights = weight.numel() * max(1, calls.MIN_CONVERTED_CHANNELS // images.size(1))
+    return is_in_checkpoint() or _pays_for_conversion(images, num_weights, weight.size(1 if is_transposed else 0))
 
 
 def note_conversion(forward: ForwardPass) -> None:

@@ -9,6 +9,7 @@ from torch import Tensor
 
 from wavelet._utils._torch.interception import without_modes
 from wavelet._utils._torch.tensors import wrapper_of
+from wavelet.devices.convolutional.calls import has_image_dtype
 from wavelet.devices.convolutional.strides import has_usual_strides
 from wavelet.tape.errors import LazyTensorError
 from wavelet.tape.images.hidden import HiddenImages
@@ -70,7 +71,7 @@ def hide(values: Tensor, *, is_converted: bool, is_saved: bool = False) -> Tenso
         return values
     state = HiddenImages(values, is_converted=is_converted)
     state.is_saved = is_saved
-    is_worth_hiding = values.dtype == torch.float32 and values.is_cpu and has_two_layouts(values.shape)
+    is_worth_hiding = has_image_dtype(values) and has_two_layouts(values.shape)
     return ImageTensor.of(state) if is_worth_hiding else state.expose()
 
 
