@@ -20,9 +20,9 @@ def main() -> None:
     from wavelet.tools.cli.app import run
 
     code = run()
-    # Collecting the objects of torch and transformers at exit takes over a second. Other commands may have run a job
-    # file, whose objects must be finalized as usual.
-    if sys.argv[1:2] in (["evaluate"], ["predict"]):
+    # Collecting the objects of torch and transformers at exit takes a second. A command without --data may have run a
+    # job file, whose objects must be finalized as usual.
+    if any(argument.partition("=")[0] == "--data" for argument in sys.argv):
         gc.freeze()
     sys.exit(code)
 

@@ -95,8 +95,11 @@ def table_of(path: Path) -> list[list[str]]:
     rows = []
     for case, found in read_cases(path).items():
         seconds, peaks = found["seconds"], found["step_bytes"]
-        gains = (spread(speedups(seconds[ALL], over=seconds.get(name, ()))) for name in WITHOUT)
-        rows.append([f"`{case}`", *gains, f"{peaks[ALL] / peaks[TUNED]:.2f}"])
+        gains = {
+            name: f"{spread(speedups(seconds[ALL], over=seconds[name]))} / {peaks[ALL] / peaks[name]:.2f}"
+            for name in USED[case]
+        }
+        rows.append([f"`{case}`", *(gains.get(name, "–") for name in WITHOUT), f"{peaks[ALL] / peaks[TUNED]:.2f}"])
     return rows
 
 
@@ -111,7 +114,7 @@ def main() -> None:
     for case in given.cases:
         store_case(given.json, case, measure(case, given.rounds))
     columns = "Job", *WITHOUT, "Step memory"
-    print_markdown("Speed with each kernel over that without it", columns, table_of(given.json))
+    print_markdown("Speed and memory with each kernel over those without it", columns, table_of(given.json))
 
 
 if __name__ == "__main__":

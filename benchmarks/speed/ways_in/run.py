@@ -1,6 +1,6 @@
 """Times every way into Wavelet from the start of the process to its exit, beside the same work without Wavelet.
 
-python benchmarks/speed/ways_in/run.py [DATA] [--cases run predict] [--rounds 5] [--large-rounds 3] [--model NAME]
+python benchmarks/speed/ways_in/run.py [DATA] [--cases run predict] [--rounds 11] [--large-rounds 3] [--model NAME]
 
 Each way gets a tiny and a large part of Banking77. The start-up time is what those two leave for an input of no texts,
 so it has the imports, the loading, whatever the first batch costs more than the others, and the exit. Without DATA, the
@@ -121,7 +121,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", nargs="?", type=Path)
     parser.add_argument("--cases", nargs="+", choices=TITLES, default=list(TITLES))
-    parser.add_argument("--rounds", type=int, default=5, help="those of the tiny input, whose differences are small")
+    parser.add_argument("--rounds", type=int, default=11, help="those of the tiny input, whose differences are small")
     parser.add_argument("--large-rounds", type=int, default=3)
     parser.add_argument("--model", default=MODEL)
     parser.add_argument("--json", type=Path, default=RESULTS)
