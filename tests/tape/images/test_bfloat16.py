@@ -2,6 +2,7 @@
 
 import copy
 import itertools
+import re
 from functools import partial
 
 import pytest
@@ -114,15 +115,19 @@ def test_layers_outside_the_autocast_get_the_float32_kernels():
 
 
 def test_a_mix_of_dtypes_gets_torchs_error():
-    with pytest.raises(RuntimeError, match="should be the same"):
+    with pytest.raises(RuntimeError) as plain:
+        Network()(pixels().bfloat16())
+    with pytest.raises(RuntimeError, match=re.escape(str(plain.value))):
         wavelet.optimize(Network())(pixels().bfloat16())
 
 
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=["autocast", "weights"])
 @pytest.mark.parametrize("func", sorted(OPERATORS, key=name_of), ids=name_of)
-def test_a_safe_operator_is_as_accurate_as_in_the_plain_loop(func, monkeypatch):
+def test_a_safe_operator_is_as_accurate_as_in_the_plain_loop(func, dtype, monkeypatch):
     def results(model, call, shape, frozen, dtype):
+        forward = torch.autocast("cpu", enabled=dtype == torch.float32)(partial(model))
         result, is_hidden, _, gradients = outcome(
-            model, func, call, Operands(shape, frozen, False, dtype), lambda result, _: result
+            forward, func, call, Operands(shape, frozen, False, dtype), lambda result, _: result
         )
         return [result, *gradients], is_hidden
 
@@ -130,10 +135,10 @@ def test_a_safe_operator_is_as_accurate_as_in_the_plain_loop(func, monkeypatch):
     optimized, has_stayed_hidden = wavelet.optimize(Runs(), fast_dropout=False), False
     for case in itertools.product(CALLS.get(func.__name__, [given()]), (*SHAPES, LONG_SUMS), (None, "images")):
         try:
-            plain, _ = results(Runs(), *case, torch.bfloat16)
+            plain, _ = results(Runs(), *case, dtype)
         except RuntimeError:  # the plain loop rejects the call
             continue
-        found, is_hidden = results(optimized, *case, torch.bfloat16)
+        found, is_hidden = results(optimized, *case, dtype)
         assert_as_accurate(found, plain, results(Runs(), *case, torch.float64)[0], str(case))
         has_stayed_hidden |= is_hidden
     assert has_stayed_hidden

@@ -37,6 +37,26 @@ def test_the_choice(units, autocast, seconds, wanted, monkeypatch):
     assert model.weight.grad is None
 
 
+def test_fresh_memory_for_a_longer_batch_counts_against_neither_precision(monkeypatch):
+    costs, lengths = [], [0]
+
+    def loss(model, batch):
+        for_products = 1 if torch.get_float32_matmul_precision() == "medium" else 2
+        costs.append(for_products + (10 if len(batch) > max(lengths) else 0))
+        lengths.append(len(batch))
+        return model(batch).sum()
+
+    def seconds_of(compute):
+        compute()
+        return costs[-1]
+
+    imitate(monkeypatch, **WITH_BF16_VECTORS)
+    monkeypatch.setattr(matmul_precision, "seconds_of", seconds_of)
+    model, batches = torch.nn.Linear(2, 2), [torch.ones(length, 2) for length in (1, 2, 3, 4)]
+    job = Job(model, torch.optim.SGD(model.parameters()), loss, batches, samples_per_batch=1)
+    assert matmul_precision.is_medium_faster(job, batches)
+
+
 def test_the_trial_leaves_no_trace(monkeypatch):
     imitate(monkeypatch, **WITH_BF16_VECTORS)
     model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.BatchNorm1d(2), torch.nn.Dropout())

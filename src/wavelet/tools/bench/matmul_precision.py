@@ -62,6 +62,8 @@ def is_medium_faster(job: Job, batches: Sequence[Any]) -> bool:
         return False
     buffers = [(buffer, buffer.clone()) for buffer in job.model.buffers()]
     with torch.random.fork_rng(devices=[]):
+        for batch in batches[1:]:  # or the precision that first meets a longer batch would pay for its fresh memory
+            compute(False, deepcopy(batch))
         seconds = take_turns((False, True), len(batches), measure)
     for buffer, earlier in buffers:
         buffer.copy_(earlier)
