@@ -36,7 +36,6 @@ SECTIONS = {
     "images-jobs": f"{_IMAGES} resnet18 resnet50 vgg16-bn mobilenet unet dinov2",
     "images-small": f"{_IMAGES} two-convolutions four-convolutions resnet18-frozen --rounds 12",
     "images-light": f"{_IMAGES} mobilenet-v3 efficientnet yolo",
-    "images-tools": f"{_IMAGES} trainer lightning ddp",
     "images-ingredients": "benchmarks/speed/images/ingredients.py",
     "overhead": "benchmarks/overhead/optimize/run.py DATA",
     "ways_in": "benchmarks/speed/ways_in/run.py DATA",

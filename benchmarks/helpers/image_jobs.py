@@ -138,11 +138,11 @@ class ImageJob(NamedTuple):
     loss: Callable[[nn.Module, Batch], Tensor] = classify
     steps_per_turn: int = 2
 
-    def batches(self, count: int, seed: int = 0) -> Iterator[Batch]:
+    def batches(self, count: int) -> Iterator[Batch]:
         """Yield random crops of scikit-learn's two photographs, each labelled with how far to the right it lies."""
         photographs = torch.cat(list(map(torch.tensor, datasets.load_sample_images().images)), dim=1)
         crops = (photographs / 64 - 2).unfold(0, self.pixels, 1).unfold(1, self.pixels, 1)
-        generator = torch.Generator().manual_seed(seed)
+        generator = torch.Generator().manual_seed(0)
         for _ in range(count):
             tops, lefts = (torch.randint(size, (self.batch_size,), generator=generator) for size in crops.shape[:2])
             yield {"pixel_values": crops[tops, lefts].contiguous(), "labels": NUM_CLASSES * lefts // crops.size(1)}

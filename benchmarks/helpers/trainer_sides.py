@@ -1,10 +1,9 @@
-"""Lets the sides of a comparison between trainers take turns, each in its own processes."""
+"""Lets the sides of a comparison between trainers take turns, each in its own process."""
 
 from __future__ import annotations
 
 import itertools
 import os
-import socket
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -13,7 +12,6 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-import torch
 import transformers
 
 from wavelet.jobs.loops import Loop
@@ -90,30 +88,17 @@ class TrainerSide:
         made.train()
 
 
-def environments(ranks: int) -> list[dict[str, str]]:
-    """Return what torchrun would give each rank on this machine; nothing for a single process."""
-    if ranks == 1:
-        return [{}]
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
-    threads = max(1, torch.get_num_threads() // ranks)
-    common = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port, "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": threads}
-    common |= dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), ranks)
-    return [{key: str(each) for key, each in {**common, "RANK": at, "LOCAL_RANK": at}.items()} for at in range(ranks)]
-
-
 def run_sides(
     worker: Callable[..., None],
     uses_wavelet: Mapping[str, bool],
     data: Path,
     turns: int,
     per_round: int,
-    ranks: int = 1,
     **arguments: Any,
 ) -> dict[str, list[Any]]:
-    """Let the sides take turns, each in ``worker(side, **arguments)``, and return rank 0's reports.
+    """Let the sides take turns, each in ``worker(side, **arguments)``, and return their reports.
 
-    Their seconds are those of the slowest rank. ``uses_wavelet`` has an entry for each side.
+    ``uses_wavelet`` has an entry for each side.
 
     Raises:
         RunFailed: a side has failed.
@@ -122,16 +107,13 @@ def run_sides(
 
     def turn(name: str, number: int) -> Any:
         time.sleep(0.05)  # until the other side's OpenMP threads stop spinning
-        reports = [event["report"] for event in sides[name].turn()]
-        return {**reports[0], "seconds": max(report["seconds"] for report in reports)}
+        return sides[name].turn()[0]["report"]
 
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         for name, in_waves in uses_wavelet.items():
-            launches = []
-            for rank, variables in enumerate(environments(ranks)):
-                side = TrainerSide(in_waves, data, f"{folder}/{name}{rank}", turns * per_round, per_round, name)
-                launches.append(harness.launch_of(worker, os.environ | variables, side=asdict(side), **arguments))
-            sides[name] = stack.enter_context(Workers(launches, timeout=None))
+            side = TrainerSide(in_waves, data, f"{folder}/{name}", turns * per_round, per_round, name)
+            launch = harness.launch_of(worker, os.environ, side=asdict(side), **arguments)
+            sides[name] = stack.enter_context(Workers([launch], timeout=None))
         for workers in sides.values():
             workers.receive()
         return take_turns(sides, turns, turn)

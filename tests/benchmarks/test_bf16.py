@@ -42,7 +42,7 @@ def dtypes(monkeypatch):
         optimizer = torch.optim.AdamW(model.parameters())
         return wavelet.Job(model, optimizer, text_loss, batches, samples_per_batch=1, clip_grad_norm=1), iter(batches)
 
-    def run_sides(worker, uses_wavelet, data, turns, per_round, ranks=1, **arguments):
+    def run_sides(worker, uses_wavelet, data, turns, per_round, **arguments):
         reports = {name: [] for name in uses_wavelet}
         for name, in_waves in uses_wavelet.items():
             first = len(outputs)
@@ -55,7 +55,7 @@ def dtypes(monkeypatch):
     image_job = image_jobs.ImageJob(
         lambda: nn.Conv2d(3, 2, 3), 2, 8, lambda model, batch: noted(model(batch["pixel_values"])).mean(), 1
     )
-    monkeypatch.setitem(images.OWN_LOOPS, "unet", image_job)
+    monkeypatch.setitem(images.CASES, "unet", image_job)
     monkeypatch.setattr(images, "install_pool", lambda: None)
     monkeypatch.setattr(text, "job_and_batches", text_job)
     monkeypatch.setattr(text, "part_counts", lambda job: (2,))

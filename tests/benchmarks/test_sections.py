@@ -13,7 +13,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
 
 import sections
 from multi_rank.slow_networks.run import CASES
-from speed.images.run import OWN_LOOPS as IMAGE_JOBS
+from speed.images.run import CASES as IMAGE_JOBS
 from speed.text.run import CASES as TEXT_JOBS
 
 SCRIPT = """

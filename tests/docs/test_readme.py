@@ -21,7 +21,7 @@ def test_the_means_leave_out_no_job(chart):
     from helpers.best_peer import AS_WRITTEN, mean_of, over, over_best
 
     texts, images = chart.stored_jobs().values()
-    assert (set(texts), set(images)) == (set(chart.text.CASES), set(chart.images.OWN_LOOPS))
+    assert (set(texts), set(images)) == (set(chart.text.CASES), set(chart.images.CASES))
     assert set(chart.TITLES) == {*texts, *images}
     for title, jobs in chart.stored_jobs().items():
         written = mean_of(over(systems, AS_WRITTEN) for systems in jobs.values())
