@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import copy
+import re
+import sys
 import weakref
 from collections import Counter
 from collections.abc import Iterable
 from contextlib import ExitStack
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
-import psutil
 import torch
 from torch import Tensor, nn
 
@@ -230,10 +232,9 @@ def _move_out_of_mapped_files(parameters: Iterable[Tensor]) -> None:
         and not weight.is_sparse
         and not weight.untyped_storage().resizable()
     ]
-    if not foreign or not psutil.LINUX:
+    if not foreign or sys.platform != "linux":
         return
-    mappings = [found for found in psutil.Process().memory_maps(grouped=False) if found.path.startswith("/")]
-    spans = [[int(end, 16) for end in found.addr.split("-")] for found in mappings if found.perms.endswith("p")]
+    spans = _privately_mapped_files()
     num_at_address = Counter(map(address_of, foreign))
     for weight in foreign:
         address = address_of(weight)
@@ -241,3 +242,9 @@ def _move_out_of_mapped_files(parameters: Iterable[Tensor]) -> None:
         if is_in_file and num_at_address[address] == 1 and not num_other_users(weight):
             with torch.inference_mode(weight.is_inference()):  # a script's first call may be an evaluation
                 weight.data = weight.data.clone()
+
+
+def _privately_mapped_files() -> list[tuple[int, int]]:
+    """Return their ranges of addresses. psutil would also have Linux count every page, which takes 20 times as long."""
+    mappings = re.findall(rb"^(\w+)-(\w+) ...p \S+ \S+ \d+ +/", Path("/proc/self/maps").read_bytes(), re.MULTILINE)
+    return [(int(start, 16), int(end, 16)) for start, end in mappings]
