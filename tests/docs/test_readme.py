@@ -45,7 +45,9 @@ def test_the_tables_are_those_of_the_stored_rounds(chart):
         assert_published(table_of(script.stored_jobs(), script.PEERS))
 
 
-@pytest.mark.parametrize("name", ["speed.accuracy.run", "speed.images.ingredients", "speed.whole_runs.run"])
+@pytest.mark.parametrize(
+    "name", ["speed.accuracy.run", "speed.images.ingredients", "speed.ways_in.run", "speed.whole_runs.run"]
+)
 def test_a_script_prints_the_published_table(monkeypatch, name):
     monkeypatch.syspath_prepend(str(ROOT / "benchmarks"))
     script = importlib.import_module(name)
