@@ -33,12 +33,16 @@ def own_loss(model, batch):
     return model(batch["ids"], attention_mask=batch["attention_mask"], labels=batch["labels"]).loss
 
 
-def continued(model, batch):
+def logits_of_second_half(model, batch):
     """The second half attends to the first through the cache."""
     first, second = batch["ids"].chunk(2, 1)
     prefix = model(first, use_cache=True)
     (name,) = (key for key, each in prefix.items() if each is cache_of(prefix))
-    logits = model(second, **{name: prefix[name]}).logits
+    return model(second, **{name: prefix[name]}).logits
+
+
+def continued(model, batch):
+    logits, second = logits_of_second_half(model, batch), batch["ids"].chunk(2, 1)[1]
     return F.cross_entropy(logits[:, :-1].flatten(0, 1), second[:, 1:].flatten())
 
 
@@ -68,7 +72,7 @@ def test_key_value_caches_are_written_once(name, loss, microbatches, reason):
 
 def test_a_whole_loss_that_continues_from_a_cache_keeps_it():
     def loss(model, batch):
-        return (30 * continued(model, batch)).sin()
+        return in_batch(*logits_of_second_half(model, batch)[:, 1].chunk(2))
 
     model, batch = language_model("Llama"), texts(0, 16, longest=32, padding="none")
     with wavelet.Wavelet(model, None, loss, budget="7MiB") as engine:
