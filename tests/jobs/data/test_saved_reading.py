@@ -98,6 +98,31 @@ def test_a_column_of_texts_without_a_header_is_offered_its_number():
     assert unlabelled(FOR_TEXTS, "a.csv", flags="--text {1}").rows[0].text == "where is my card"
 
 
+def without_header(row):
+    return "".join(f"{line}\n" for line in expanded(row))
+
+
+@pytest.mark.parametrize("flags", ["--text {1} --label {2}", "--text-column 1 --label-column 2"])
+@pytest.mark.parametrize("first", ["{n}", "q-{n}", "2024-01-1{n}", "{label}"])
+@pytest.mark.parametrize("read", [labelled, unlabelled])
+def test_a_recorded_number_is_not_trusted_in_a_table_whose_texts_are_elsewhere(flags, first, read):
+    record = trained("a.csv", without_header("Bird {n} sings.,{label}"), flags)
+    with pytest.raises(ValueError, match="trained on column 1, which has no texts") as refusal:
+        read(record, "b.csv", without_header(first + ",{label},Bird {n} flies."))
+    remedied = read(record, "b.csv", flags=remedies_in(refusal)[0])
+    texts = remedied.texts if read is labelled else [row.text for row in remedied.rows]
+    assert texts == expanded("Bird {n} flies.")
+
+
+@pytest.mark.parametrize(
+    "row", ["Bird {n} sings.,{label},I saw it {n} times.", "Bird {n},{label},I saw it.", "b{n},{label}"]
+)
+def test_a_recorded_number_holds_in_a_table_like_that_of_the_training(row):
+    record = trained("a.csv", without_header(row), "--text {1} --label {2}")
+    assert labelled(record, "a.csv").texts == expanded(row.split(",")[0])
+    assert [row.text for row in unlabelled(record, "a.csv").rows] == expanded(row.split(",")[0])
+
+
 def test_an_option_overrides_only_its_own_role():
     record = trained("a.csv", PAIRS, "--ignore-column kind")
     examples = labelled(record, "a.csv", flags="--label {kind}")

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from wavelet._utils.text.terminal import quoted
-from wavelet.jobs.data import image_tables, kinds, names, tagged
+from wavelet.jobs.data import image_tables, kinds, names, tagged, unused
 from wavelet.jobs.data.examples import DataRequest
 from wavelet.jobs.data.id_columns import Id, choose_id_columns, id_at
 from wavelet.jobs.data.image_files import ImageSource
@@ -111,6 +111,8 @@ class InputReader:
             request = self._request.with_fields_as_templates(in_file)
             columns = self._of_table(records, contents, file, request)
             unread = _unread(in_file, [*columns.names(), *id_columns.values()], request.templates)
+            if request.is_input_recorded and not request.for_images:
+                unused.check_recorded_numbers(records, unread, columns)
             self.column_notes[file] = self._notes(columns, in_file, id_columns, unread)
             self._warn_of_guesses(records, file, columns, id_columns, unread)
         inputs = self._images(records, columns, file) if self._request.for_images else _texts(records, columns, file)

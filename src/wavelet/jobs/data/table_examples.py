@@ -110,6 +110,8 @@ class TableReader:
         used = {*columns.names(), *examples.companions.values(), *self._in_templates}
         undecided = [name for name in self._present if name not in used | rows.filtered]
         unused.check_columns(rows.records, undecided, columns, request, generates=examples.chats is not None)
+        if request.is_input_recorded and not request.for_images:
+            unused.check_recorded_numbers(rows.records, undecided, columns)
 
         ignored = (*(name for name in self._in_files if name not in used), *examples.ignored)
         for name in () if request.like else request.ignored:

@@ -12,13 +12,14 @@ from datetime import date, time, timedelta
 from typing import Any
 
 from wavelet._utils.text.terminal import quoted
-from wavelet.jobs.data import forms, names
+from wavelet.jobs.data import forms, kinds, names
 from wavelet.jobs.data.chats import holds_chats, other_fields
 from wavelet.jobs.data.choices import has_choices
 from wavelet.jobs.data.examples import DataRequest
 from wavelet.jobs.data.image_files import are_image_names
 from wavelet.jobs.data.names import BOOKKEEPING, Columns, are_identifiers, as_written, ignoring
-from wavelet.jobs.data.offers import show_and_offer
+from wavelet.jobs.data.offers import offer_texts, show_and_offer
+from wavelet.jobs.data.templates import paths_in
 from wavelet.jobs.data.values import (
     UNREAD,
     Record,
@@ -26,6 +27,7 @@ from wavelet.jobs.data.values import (
     filled,
     is_blank,
     spelling,
+    spread,
     text_in,
     warn_of_data,
 )
@@ -66,6 +68,20 @@ def check_columns(
             f"{request.source}: the model does not read {', '.join(map(as_written, doubtful))}. To use a column, name "
             f"it in a template such as --text, --prompt or --pair. `{ignoring(*doubtful)}` accepts that."
         )
+
+
+def check_recorded_numbers(records: Sequence[Record], unused: Sequence[str], chosen: Columns) -> None:
+    """Raise a ValueError if a column that a model knows only by its number has no texts here, and an unused one has."""
+
+    def holds_texts(name: str) -> bool:
+        values = filled(spread(records), name)
+        return kinds.are_texts(values) and not are_identifiers(values)
+
+    read = [path for column in (chosen.text, chosen.pair) if column for path in paths_in(column)]
+    misplaced = [path for path in read if path.isdecimal() and not holds_texts(path)]
+    if misplaced and any(map(holds_texts, unused)):
+        offer = offer_texts(records, needs_pair=bool(chosen.pair))
+        raise ValueError(f"the model was trained on column {misplaced[0]}, which has no texts in this table. {offer}")
 
 
 def message_fields(records: Sequence[Record], columns: Collection[str]) -> dict[str, list[Any]]:
