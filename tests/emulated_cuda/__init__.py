@@ -1,4 +1,4 @@
-"""An emulated GPU: in a CPU build of torch, tensors say ``cuda:0`` and have real values.
+"""An emulated GPU: on a machine without one, tensors say ``cuda:0`` and have real values.
 
 Real are the device type, CUDA autocast, autograd's device thread, the errors for mixed devices, a random generator of
 the device's own, and what is allocated. Kernel launches and host waits are counted. A copy to the host that does not

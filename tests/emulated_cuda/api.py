@@ -46,7 +46,7 @@ class Event:
 
 
 def _clone(storage):
-    """A CPU build cannot construct a storage on the device by itself."""
+    """Without a driver, torch cannot construct a storage on the device by itself."""
     return torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage).clone().untyped_storage()
 
 
@@ -54,7 +54,7 @@ def replace():
     torch.UntypedStorage.clone = _clone
     only_stream = torch.Stream(stream_id=0, device_index=0, device_type=1)  # the type is CUDA
     torch.Tensor.record_stream = lambda tensor, _: torch._C.TensorBase.record_stream(tensor, only_stream)
-    torch.distributed.Logger.set_runtime_stats_and_log = lambda _: None  # DDP's timer for CUDA is not built
+    torch.distributed.Logger.set_runtime_stats_and_log = lambda _: None  # DDP's timer for CUDA needs a driver
     answers = {
         **dict.fromkeys(("_lazy_init", "set_device", "empty_cache")),
         **dict.fromkeys(("is_available", "is_initialized"), True),

@@ -28,22 +28,32 @@ _libraries = []
 
 
 def register():
-    has = torch._C._dispatch_has_kernel_for_dispatch_key
-    _libraries.extend(torch.library.Library(each, "IMPL") for each in ("aten", "c10d"))
-    for name in torch._C._dispatch_get_all_op_names():
-        is_ours = name.startswith("aten::") and (has(name, "CPU") or name.startswith(_WHOLE))
-        if is_ours and not has(name, "CompositeImplicitAutograd") and not has(name, "CUDA"):
-            packet, _, overload = name.removeprefix("aten::").partition(".")
-            operator = getattr(getattr(aten, packet), overload or "default")
-            _libraries[0].impl(operator, partial(_SPECIAL.get(packet, _launch), operator), "CUDA")
-    for operator, kernel in attention.KERNELS.items():
-        _libraries[0].impl(operator, partial(_launch, operator, kernel=kernel), "CUDA")
-    _libraries[0].impl("record_stream", lambda *_: None, "CUDA")
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # of replacing a kernel
-        _libraries[0].impl("scaled_dot_product_attention", attention.fused, "AutogradCUDA")
+    """A CUDA build of torch has kernels of its own, which these replace."""
+    operators, collectives = (torch.library.Library(each, "IMPL") for each in ("aten", "c10d"))
+    _libraries.extend((operators, collectives))
+    with warnings.catch_warnings(action="ignore"):  # of replacing a kernel
+        for name in torch._C._dispatch_get_all_op_names():
+            if name.startswith("aten::"):
+                _register_operator(operators, name)
+        for operator, kernel in attention.KERNELS.items():
+            operators.impl(operator, partial(_launch, operator, kernel=kernel), "CUDA")
+        operators.impl("record_stream", lambda *_: None, "CUDA")
+        operators.impl("scaled_dot_product_attention", attention.fused, "AutogradCUDA")
         for name in _COLLECTIVES:
-            _libraries[1].impl(name, partial(_collective, getattr(torch.ops.c10d, name)), "CUDA")
+            collectives.impl(name, partial(_collective, getattr(torch.ops.c10d, name)), "CUDA")
+
+
+def _register_operator(library, name):
+    has = partial(torch._C._dispatch_has_kernel_for_dispatch_key, name)
+    if not (has("CPU") or has("CUDA") or name.startswith(_WHOLE)):
+        return
+    packet, _, overload = name.removeprefix("aten::").partition(".")
+    operator = getattr(getattr(aten, packet), overload or "default")
+    if has("CompositeImplicitAutograd"):
+        for key in ("CUDA", "AutogradCUDA") if has("CUDA") else ():
+            library.impl(operator, operator.decompose, key)
+    elif operator not in (*attention.KERNELS, aten.record_stream.default):
+        library.impl(operator, partial(_SPECIAL.get(packet, _launch), operator), "CUDA")
 
 
 def _map(change, value):

@@ -21,8 +21,8 @@ from . import gpu, install
 
 
 def skip_without_emulation():
-    if not (sys.platform == "linux" and shutil.which("g++")) or torch.version.cuda:
-        pytest.skip("the emulated GPU needs Linux, g++ and a CPU build of torch")
+    if not (sys.platform == "linux" and shutil.which("g++")):
+        pytest.skip("the emulated GPU needs Linux and g++")
 
 
 def on_cuda(test):
