@@ -1,5 +1,5 @@
 # Each target sets up .venv by itself; a second run starts at once.
-PYTHON ?= python3
+PYTHON ?= $(or $(shell command -v python$$(cat .python-version)),python3)
 BIN := .venv/bin
 .DEFAULT_GOAL := help
 # Without bytecode each of the many processes that tests start would compile all that it imports.
@@ -102,7 +102,7 @@ test-upstream: .venv/ready  ## other projects' own tests with Wavelet: [LIGHTNIN
 	$(BIN)/python -m tests.upstream --lightning="$(LIGHTNING)" --trl="$(TRL)" \
 		--sentence-transformers="$(SENTENCE_TRANSFORMERS)" $(UPSTREAM_OPTIONS)
 
-TORCH_VERSIONS ?= 2.8.0 2.16.0
+TORCH_VERSIONS ?= 2.10.0 2.16.0
 VERSION_TESTS ?= tests/compat tests/checkpoints tests/exchange tests/exact_waves tests/engine tests/waves tests/_utils
 
 torch-versions: $(TORCH_VERSIONS:%=test-torch-%)  ## the core tests on the oldest and the newest torch (gigabytes each)
@@ -117,7 +117,7 @@ LOWEST_VERSIONS = $(shell grep -oE '"(transformers|accelerate|peft|lightning)>=[
 
 lowest-versions:  ## the tests of integrations and fine-tuning on the oldest transformers, accelerate, peft and lightning that we allow
 	$(PYTHON) -m venv .venv/lowest
-	.venv/lowest/bin/pip install --quiet --no-compile $(shell grep '^torch==' constraints.txt) $(LOWEST_VERSIONS) \
+	.venv/lowest/bin/pip install --quiet --no-compile $(shell grep -om1 '^torch==[0-9.]*' constraints.txt) $(LOWEST_VERSIONS) \
 		hypothesis pytest pytest-timeout schedulefree -e '.[pretrained,lightning,accelerate]'
 	.venv/lowest/bin/pytest -rs tests/integrations tests/tools/cli/test_pretrained_models.py \
 		tests/tools/cli/test_fine_tuning_forms.py

@@ -12,7 +12,7 @@ permissions:
   contents: read
 
 env:
-  # Torch's CPU builds are a fraction of the size, and the emulated GPU of the tests needs one.
+  # Torch's CPU builds are a fraction of the size.
   PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
 
 jobs:
@@ -23,7 +23,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: bash .ci/run
 
   torch-versions:
@@ -31,13 +31,15 @@ jobs:
     timeout-minutes: 45
     strategy:
       matrix:
-        torch: ["2.8.0", "2.16.0"]
+        include:
+          - { python: "3.14", torch: "2.10.0" }
+          - { python: "3.15", torch: "2.16.0" }
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
-      - run: make test-torch-${{ matrix.torch }}
+          python-version: ${{ matrix.python }}
+      - run: make test-torch-${{ matrix.torch }} PYTHON=python
 
   platforms:
     runs-on: ${{ matrix.runner }}
@@ -57,7 +59,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - uses: actions/download-artifact@v4
         with:
           name: wheels
@@ -80,7 +82,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make wheels
       - uses: actions/upload-artifact@v4
         with:
@@ -99,5 +101,5 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make ${{ matrix.target }}

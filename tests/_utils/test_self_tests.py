@@ -6,7 +6,6 @@ from torch.utils import checkpoint
 
 import wavelet
 from tests.support.texts import Text, next_token
-from tests.support.torch_versions import IS_OLDEST
 from wavelet._utils._torch import self_tests
 from wavelet._utils._torch.patches import Patch, wrap_attribute
 
@@ -26,7 +25,7 @@ def test_this_torch_passes_under_any_modes_and_keeps_its_random_state():
         assert not self_tests.obstacle(
             self_tests.SENDING_EARLY + self_tests.EXACT_WAVES + self_tests.ASYNCHRONOUS_WAVES
         )
-        assert bool(self_tests.obstacle(self_tests.SECOND_WAVE)) == IS_OLDEST
+        assert not self_tests.obstacle(self_tests.SECOND_WAVE)
     assert torch.equal(torch.get_rng_state(), state)
 
 

@@ -54,7 +54,7 @@ def causal_batch(config: Any, kind: str, width: int, start: list[int]) -> Batch:
         batch[name] = torch.cat([torch.tensor(head, dtype=torch.long).expand(SAMPLES, -1), batch[name]], 1)
     if kind.startswith("left"):
         shifts = (batch["attention_mask"] == 0).sum(1).tolist()
-        batch = {name: torch.stack(list(map(Tensor.roll, rows, shifts))) for name, rows in batch.items()}
+        batch = {name: torch.stack(list(map(Tensor.roll, rows, shifts, strict=True))) for name, rows in batch.items()}
     return batch
 
 

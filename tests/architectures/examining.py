@@ -80,4 +80,4 @@ def is_only_rounding(case: Case) -> bool:
     wanted = plain_loop(precise, batches)
     found = plain_loop(wavelet.optimize(precise), batches)
     plain_loop(wavelet.optimize(copy.deepcopy(case.model), audit=1), list(case.batches.values()))
-    return max(map(difference, found, wanted))[0] <= TOLERANCE
+    return max(map(difference, found, wanted, strict=True))[0] <= TOLERANCE

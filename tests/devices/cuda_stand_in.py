@@ -81,7 +81,7 @@ class HostLock:
 
     def __init__(self, machine):
         self._machine, self._lock, self._known = machine, threading.RLock(), collections.Counter()
-        self._is_owned = self._lock._is_owned
+        self._is_owned, self.locked = self._lock._is_owned, self._lock.locked
 
     def acquire(self, *args):
         taken = self._lock.acquire(*args)

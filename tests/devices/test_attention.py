@@ -221,7 +221,7 @@ def test_the_result_does_not_depend_on_the_threads(name):
         # A new thread gets new OpenMP threads. Those that an earlier test has started may still flush denormals.
         with ThreadPoolExecutor(1) as thread:
             results = [thread.submit(results_with, threads, seed).result() for threads in (1, 2, 5)]
-        assert all(all(map(torch.equal, results[0], other)) for other in results[1:])
+        assert all(all(map(torch.equal, results[0], other, strict=True)) for other in results[1:])
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])

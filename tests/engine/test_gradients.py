@@ -14,7 +14,6 @@ import wavelet
 from tests.engine.asynchronous.user_changes import each_rule
 from tests.support import oracle
 from tests.support.models import assert_same, batches, loss, trained_weights
-from tests.support.torch_versions import IS_OLDEST
 
 from .engines import make, momentum, small
 
@@ -123,5 +122,5 @@ def test_55248_and_22049_in_the_microbatches_of_the_default_rule(large_models, c
         for batch in data:
             engine.step(batch)
             assert engine.schedule.microbatches > 1, engine.schedule
-    assert engine.schedule.waves == (2 if case == "unused" and not IS_OLDEST else 1)
+    assert engine.schedule.waves == (2 if case == "unused" else 1)
     torch.testing.assert_close(trained_weights(model), expected.weights)

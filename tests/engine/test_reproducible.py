@@ -9,7 +9,6 @@ from torch import nn
 import wavelet
 from tests.support.models import batches, loss, mlp
 from tests.support.timing import Delays, busy_cores
-from tests.support.torch_versions import needs_second_wave
 
 
 class SleepyBlock(nn.Module):
@@ -55,7 +54,6 @@ def test_a_run(rule, waves):
     assert len({run(seed, waves=waves, update=rule, resync=resync) for seed in range(3)}) == 1
 
 
-@needs_second_wave
 @pytest.mark.ci_cases("2")
 @pytest.mark.parametrize("waves", [2, 3])
 def test_a_run_under_the_default_rule(large_models, waves):

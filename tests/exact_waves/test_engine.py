@@ -15,6 +15,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.fsdp import fully_shard
 
 import wavelet
 from tests.emulated_cuda import install
@@ -22,7 +23,6 @@ from tests.emulated_cuda.worker import skip_without_emulation
 from tests.exchange import ranks
 from tests.support.logs import Log
 from tests.support.models import assert_same
-from tests.support.torch_versions import fully_shard
 from wavelet._utils._torch import self_tests
 from wavelet._utils._torch.patches import PATCHES
 from wavelet.devices import allocator

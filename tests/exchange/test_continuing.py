@@ -46,4 +46,4 @@ def test_a_run_that_is_continued_is_bitwise_the_same(every_nth):
     cases += [("bf16", "predicted", 2)]
     for case, ranks in zip(cases, run_all(resume, 2, cases), strict=True):
         for undisturbed, continued in ranks:
-            assert all(map(torch.equal, undisturbed, continued)), case
+            assert all(map(torch.equal, undisturbed, continued, strict=True)), case

@@ -64,7 +64,7 @@ def test_the_example_trains_one_model_on_all_workers():
     assert [report["epoch"] for report in first] == [report["epoch"] for report in second] == [0, 1, 2]
     assert first[-1]["loss"] < 0.7 * first[0]["loss"]
     assert first != second, "each has data of its own"
-    assert all(map(torch.equal, weights, others))
+    assert all(map(torch.equal, weights, others, strict=True))
 
 
 def test_without_ray_it_says_what_to_install():

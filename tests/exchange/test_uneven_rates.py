@@ -66,7 +66,7 @@ def test_all_ranks_update_with_the_mean_of_the_rates_of_those_with_data():
     first, *others = run(train, len(COUNTS), cases)
     for theirs in others:
         for case, mine, right in zip(cases, first, theirs, strict=True):
-            assert all(map(torch.equal, mine, right)), case
+            assert all(map(torch.equal, mine, right, strict=True)), case
     for ours, right in zip(first[0], expected(), strict=True):
         torch.testing.assert_close(ours, right, rtol=1e-12, atol=0)
 
@@ -84,7 +84,7 @@ def choose(rank, size):
 def test_a_rank_without_batches_helps_one_that_chooses_its_number_of_waves():
     (waves, mine), (others, theirs) = run(choose, 2)
     assert waves == others > 0
-    assert all(map(torch.equal, mine, theirs))
+    assert all(map(torch.equal, mine, theirs, strict=True))
 
 
 def changing(rank, size, case):

@@ -113,4 +113,4 @@ def reproducible(family: Family, batches: Sequence[Any], **options: Any) -> bool
                 engine.step(batch)
         return model.parameters()
 
-    return all(map(torch.equal, weights(0), weights(0.003)))
+    return all(map(torch.equal, weights(0), weights(0.003), strict=True))

@@ -41,7 +41,7 @@ def test_the_generators_state_is_the_position():
     following = [next(loader) for _ in range(5)]
     torch.set_rng_state(state)
     resumed = [batch for batch, _ in zip(numbers(1000, 4), range(5), strict=False)]
-    assert all(map(torch.equal, following, resumed))
+    assert all(map(torch.equal, following, resumed, strict=True))
 
 
 def test_nothing_is_drawn_ahead():

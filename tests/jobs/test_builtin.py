@@ -50,8 +50,8 @@ def test_one_seed_gives_one_model_and_one_order(name):
         return [*job.model.state_dict().values(), *(tensor for batch in first_batches(job) for tensor in batch)]
 
     first, second, other = everything(3), everything(3), everything(4)
-    assert all(map(torch.equal, first, second))
-    assert not all(map(torch.equal, first, other))
+    assert all(map(torch.equal, first, second, strict=True))
+    assert not all(map(torch.equal, first, other, strict=True))
 
 
 @ALL

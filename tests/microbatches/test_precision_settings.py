@@ -12,8 +12,6 @@ from wavelet.devices.convolutional.native import ImageKernels
 
 from .engines import splitting
 
-pytestmark = pytest.mark.skipif(not hasattr(torch.backends, "fp32_precision"), reason="needs the settings of torch 2.9")
-
 
 @pytest.fixture(autouse=True)
 def _on_amx(monkeypatch):

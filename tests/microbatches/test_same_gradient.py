@@ -23,7 +23,6 @@ from tests.support.texts import (
     pooled,
     texts,
 )
-from tests.support.torch_versions import TICK_TOCK
 
 from .engines import run_all, splitting
 
@@ -103,7 +102,7 @@ LAYOUTS = [
 def test_what_can_be_split_and_trimmed_is(name):
     path = "whole" if name in WHOLE else "split" if name in UNTRIMMED else "split trimmed"
     schedule = run_all(Text(), LOSSES[name], [texts()], path, skip=False)
-    assert schedule.name == ("serial" if name in WHOLE else TICK_TOCK)
+    assert schedule.name == ("serial" if name in WHOLE else "tick-tock")
     assert ("couples its samples" in schedule.reason) == (name in WHOLE)
     assert ("trimming would change the result" in schedule.explain()) == (name in UNTRIMMED)
 
@@ -111,7 +110,7 @@ def test_what_can_be_split_and_trimmed_is(name):
 @pytest.mark.parametrize("name", TRIMMED)
 def test_microbatches_that_skip_their_padding_keep_their_width_and_get_two_waves(name):
     schedule = run_all(Text(), TRIMMED[name], [texts()], "split skipping")
-    assert (schedule.name, schedule.kept) == (TICK_TOCK, 1)
+    assert (schedule.name, schedule.kept) == ("tick-tock", 1)
 
 
 @pytest.mark.ci_cases("tokens", "own weight", "last column", "contrastive")
@@ -272,7 +271,7 @@ def test_a_split_function_keeps_pairs_together():
             assert_plain(
                 engine, model, preference, texts(size=size), path="whole skipping" if size == 2 else "split skipping"
             )
-    assert (engine.schedule.name, engine.schedule.trimmed) == (TICK_TOCK, True)
+    assert (engine.schedule.name, engine.schedule.trimmed) == ("tick-tock", True)
 
 
 def test_a_pair_of_encodings_is_split_by_their_rows():

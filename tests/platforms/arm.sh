@@ -1,25 +1,26 @@
 #!/usr/bin/env bash
 # Makes FOLDER/bin/python, which runs CPython and torch for Arm Linux under QEMU, with Wavelet's wheel and without a
-# compiler. It needs Debian 12 on x86-64.
+# compiler. It needs Debian on x86-64, and micromamba, which fetches that CPython.
 source tests/platforms/common.sh
-root=$environment/root
+root=$environment/root cpython=$environment/cpython
 torch=torch==2.10.0  # the later ones in the package index come with gigabytes of CUDA
 
 require qemu-aarch64-static qemu-user-static
-if [ ! -e "$root/usr/bin/python3.11" ]; then
-  # With its state in this folder, apt downloads the packages for Arm and changes nothing in the system.
+if [ ! -e "$cpython/bin/python" ]; then
+  # With its state in this folder, apt downloads the C library for Arm and changes nothing in the system.
   state=$environment/apt
   mkdir -p "$state/lists/partial" "$state/archives/partial"
   touch "$state/status"
   for_arm=(-qq -o APT::Architecture=arm64 -o APT::Architectures=arm64)
   for_arm+=(-o "Dir::State=$state" -o "Dir::State::status=$state/status" -o "Dir::Cache=$state")
   apt-get "${for_arm[@]}" update
-  apt-get "${for_arm[@]}" install --download-only --no-install-recommends python3.11 libstdc++6
+  apt-get "${for_arm[@]}" install --download-only --no-install-recommends libc6
   for package in "$state"/archives/*.deb; do dpkg-deb --extract "$package" "$root"; done
+  fetch_python linux-aarch64 "$cpython"
 fi
 
-install_libraries aarch64-manylinux_2_28 "$root/usr/lib/python3/dist-packages" "$torch"
-install_wavelet linux-arm64 "$root/usr/lib/python3/dist-packages"
+install_libraries aarch64-manylinux_2_28 "$cpython/lib/python$version/site-packages" "$torch"
+install_wavelet linux-arm64 "$cpython/lib/python$version/site-packages"
 
 cat >"$environment/bin/python" <<'END'
 #!/bin/bash
@@ -29,6 +30,6 @@ export G_SLICE=always-malloc  # or QEMU 7.2 can hang in a fork
 export PYTEST_ADDOPTS="--deselect tests/platforms/test_command.py::test_a_pretrained_model"  # far too slow here
 # With -0 this file is sys.executable, so that child processes are emulated too. The empty path hides the compilers.
 exec qemu-aarch64-static -cpu neoverse-n1 -L "$environment/root" -0 "$environment/bin/python" \
-  -E "PYTHONHOME=$environment/root/usr" -E PATH=/nowhere "$environment/root/usr/bin/python3.11" "$@"
+  -E "PYTHONHOME=$environment/cpython" -E PATH=/nowhere "$environment/cpython/bin/python" "$@"
 END
 chmod +x "$environment/bin/python"

@@ -2,6 +2,7 @@
 set -euo pipefail
 mkdir -p "${1:?name the folder of the environment}/bin"
 environment=$(realpath "$1")
+version=$(cat .python-version)
 
 # require PROGRAM PACKAGE... installs Debian's packages unless the program is there.
 require() {
@@ -12,13 +13,20 @@ require() {
   "${as_root[@]}" apt-get install -qq --no-install-recommends "${@:2}"
 }
 
+# fetch_python PLATFORM FOLDER fetches CPython, for a platform as conda names it.
+fetch_python() {
+  command -v micromamba >/dev/null || { echo "Install micromamba, which fetches Python for $1." >&2 && exit 1; }
+  micromamba create --quiet --yes --root-prefix "$environment/mamba" --prefix "$2" --platform "$1" \
+    --channel conda-forge "python=$version" "python_abi=*=*_cp${version/./}"
+}
+
 # install_libraries PLATFORM FOLDER TORCH installs what the tests need, for a platform as uv names it.
 # pip would evaluate the environment markers for this machine, and so ask for CUDA's packages.
 install_libraries() {
   [ -e "$environment/uv" ] || .venv/bin/pip install --quiet --target "$environment/uv" uv
   grep -v '^torch==' constraints.txt >"$environment/constraints.txt"
-  "$environment/uv/bin/uv" pip install --quiet --python .venv/bin/python --python-platform "$1" --python-version 3.11 \
-    --only-binary :all: --target "$2" --constraints "$environment/constraints.txt" \
+  "$environment/uv/bin/uv" pip install --quiet --python .venv/bin/python --python-platform "$1" \
+    --python-version "$version" --only-binary :all: --target "$2" --constraints "$environment/constraints.txt" \
     --requirements pyproject.toml --extra pretrained "$3" pytest pytest-timeout hypothesis
 }
 

@@ -12,7 +12,6 @@ from torch.nn import functional as F
 
 import wavelet
 from tests.support.texts import assert_close
-from tests.support.torch_versions import needs_second_wave
 from wavelet.devices.attention.native import NativeAttention, native_attention
 from wavelet.devices.convolutional.library import ImageLibrary
 
@@ -94,13 +93,11 @@ def test_convolutions_run_the_compiled_kernels(monkeypatch):
     assert ({("winograd", 2), ("blocks", 2)} <= calls) == (sys.platform != "darwin")
 
 
-@needs_second_wave
 def test_two_waves():
     schedule = assert_plain_gradient(encoder(), own_loss, [texts(0), texts(1)], microbatches=4, waves=2).schedule
     assert (schedule.name, schedule.waves) == ("tick-tock", 2)
 
 
-@needs_second_wave
 def test_the_fast_dropout_leaves_the_second_wave():
     with wavelet.Wavelet(encoder(0.1), None, own_loss, microbatches=4) as engine:
         engine.backward(texts(0))

@@ -6,9 +6,7 @@ cpython=$environment/cpython
 
 require wine wine wine64
 if [ ! -e "$cpython/python.exe" ]; then
-  command -v micromamba >/dev/null || { echo "Install micromamba, which fetches Python for Windows." >&2 && exit 1; }
-  micromamba create --quiet --yes --root-prefix "$environment/mamba" --prefix "$cpython" --platform win-64 \
-    --channel conda-forge python=3.11
+  fetch_python win-64 "$cpython"
   rm -rf "${cpython:?}/lib"  # it holds only pip, and Wine, which ignores case, could take it for Lib
 fi
 
@@ -18,7 +16,7 @@ zig=(.venv/bin/python -m ziglang)
 "${zig[@]}" lld-link -dll -noentry -export:ProcessPrng=advapi32.SystemFunction036 "$environment/empty.o" \
   "-out:$cpython/bcryptprimitives.dll"
 
-install_libraries windows "$cpython/Lib/site-packages" "$(grep -o '^torch==[0-9.]*' constraints.txt)"
+install_libraries windows "$cpython/Lib/site-packages" "$(grep -om1 '^torch==[0-9.]*' constraints.txt)"
 install_wavelet windows-x86_64 "$cpython/Lib/site-packages"
 # The pretrained model of the tests is fetched now, so that Wine needs no network.
 HF_HUB_CACHE=$environment/models .venv/bin/hf download --quiet sentence-transformers/all-MiniLM-L6-v2 \

@@ -34,7 +34,7 @@ def test_an_audit_changes_neither_the_dropout_nor_the_gradient(options, dtype):
         with torch.autocast("cpu", enabled=dtype is not None):
             loss = of_real(model(IDS, MASK, lambda *args: checkpoint(*args, use_reentrant=False)).float())
         results.append([*gradients(model, loss).values(), torch.rand(1)])
-    assert all(map(torch.equal, *results))
+    assert all(map(torch.equal, *results, strict=True))
 
 
 @pytest.mark.parametrize(

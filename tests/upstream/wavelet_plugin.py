@@ -9,6 +9,7 @@ import random
 import re
 import socket
 import sys
+import tomllib
 from collections import Counter
 from contextlib import ExitStack
 from pathlib import Path
@@ -21,11 +22,6 @@ import torch
 import wavelet
 from wavelet.tape.forward import ForwardPass
 from wavelet.testing import as_large_model
-
-if sys.version_info >= (3, 11):
-    import tomllib
-else:
-    import tomli as tomllib
 
 LOOKUPS = ("socket.getaddrinfo", "socket.gethostbyname", "socket.gethostbyaddr", "socket.getnameinfo")
 CONNECTIONS = ("socket.connect", "socket.sendto")

@@ -12,7 +12,6 @@ from tests.support.logs import Log
 from tests.support.models import assert_same, trained_weights
 from tests.support.texts import Text, next_token, texts
 from tests.support.timing import Delays, unnoticed
-from tests.support.torch_versions import needs_second_wave
 
 pytestmark = pytest.mark.usefixtures("large_models")
 
@@ -58,7 +57,6 @@ CASES = {
 }
 
 
-@needs_second_wave
 @pytest.mark.parametrize("case", CASES)
 def test_random_sleeps_and_a_resume_change_no_bit(case):
     make, loss, options = CASES[case]
@@ -105,7 +103,6 @@ def test_an_error_reaches_the_caller_and_loses_nothing_else(where, microbatch):
     assert_same(*found)
 
 
-@needs_second_wave
 @pytest.mark.parametrize(("all_threads", "wanted"), [(True, [2, 1, 1, 1]), (False, [1, 1, 1, 1])])
 def test_a_forward_runs_on_the_callers_thread_beside_the_backward_before_it(all_threads, wanted):
     seen, meeting = [], threading.Barrier(2, timeout=60)
@@ -146,7 +143,6 @@ def test_refused_options(options, message):
             engine.backward(texts())
 
 
-@needs_second_wave
 def test_each_action_is_a_range_in_a_profile_of_all_threads():
     config = torch.profiler._ExperimentalConfig(profile_all_threads=True)
     with wavelet.Wavelet(Text(), None, next_token, microbatches=4) as engine:

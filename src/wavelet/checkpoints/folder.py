@@ -202,7 +202,7 @@ def flaw(path: Path) -> str | None:
                 return f"its file {name} is missing"
             if file.stat().st_size < end:
                 return f"its file {name} is {end - file.stat().st_size} bytes too short"
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return "it has no .metadata"
     except Exception as error:
         return f"its .metadata cannot be read ({reason(error)})"

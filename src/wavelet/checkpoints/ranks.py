@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import torch.distributed as dist
 
@@ -29,9 +29,6 @@ def reason(error: BaseException) -> str:
         return str(error)
     line = next(iter(str(error).splitlines()), "")
     return f"{type(error).__name__}: {line}" if line else type(error).__name__
-
-
-T = TypeVar("T")
 
 
 @contextmanager
@@ -74,7 +71,7 @@ class SavingRanks:
                 "Checkpoints was made before torch.distributed was initialised, or is closed: make one afterwards."
             )
 
-    def gather(self, value: T) -> list[T]:
+    def gather[T](self, value: T) -> list[T]:
         """The values of all ranks, on every rank."""
         values: list[Any] = [value] * self.size
         if self.size > 1:
@@ -82,7 +79,7 @@ class SavingRanks:
                 dist.all_gather_object(values, value, group=self.group)
         return values
 
-    def of_first(self, function: Callable[[], T]) -> T:
+    def of_first[T](self, function: Callable[[], T]) -> T:
         """Call ``function`` on rank 0, and return its result or raise its error on every rank."""
         found: list[Any] = [None, None]
         if self.rank == 0:
@@ -97,7 +94,7 @@ class SavingRanks:
             raise found[1]
         return found[0]  # type: ignore[no-any-return]
 
-    def together(self, function: Callable[[], T], what: str) -> T:
+    def together[T](self, function: Callable[[], T], what: str) -> T:
         """Call ``function`` on every rank, and return its result only if no rank has failed.
 
         A rank that fails raises its own error. The other ranks raise an error whose message begins with ``what``.

@@ -7,7 +7,7 @@ import platform
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -19,8 +19,6 @@ from wavelet._utils.native import recipe
 from wavelet._utils.native.compilers import BuildFailed, Compiler, how_to_get_compiler, kernel_compilers
 from wavelet._utils.text.warnings import KernelWarning, warn
 from wavelet.devices import library_cache
-
-_Loaded = TypeVar("_Loaded")
 
 _UNUSABLE = BuildFailed, OSError, AttributeError
 """The errors of a failed self-test, and of ``ctypes`` for a library that cannot be loaded or lacks a function."""
@@ -45,7 +43,7 @@ def obstacle_to_kernels() -> str:
     return "this build of torch has no OpenMP threads that it could use" if openmp_entry() is None else ""
 
 
-def load_or_warn(load: Callable[[], _Loaded], consequence: str) -> _Loaded | None:
+def load_or_warn[Loaded](load: Callable[[], Loaded], consequence: str) -> Loaded | None:
     """Return ``load()``, or warn and return None. ``consequence`` says what then runs without the kernel."""
     try:
         return load()
@@ -104,15 +102,15 @@ def load_kernel(
         raise BuildFailed(f"{cause}, and {error}" if cause else str(error)) from error
 
 
-def load_library(
+def load_library[Loaded](
     source: Path,
     flags: Sequence[str],
-    load: Callable[[Path], _Loaded],
+    load: Callable[[Path], Loaded],
     *,
     compilers: Sequence[Compiler],
     how_to_install: str,
     headers: Sequence[Path] = (),
-) -> _Loaded:
+) -> Loaded:
     """Try the cached and then the newly compiled libraries of a source, and return the first result of ``load``.
 
     Args:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import torch
 from torch import nn
@@ -14,10 +14,8 @@ from wavelet.tape.savings import Savings
 from wavelet.tape.scopes import ModelScope
 from wavelet.waves.schedules import Schedule
 
-_Result = TypeVar("_Result")
 
-
-class Evaluator(Generic[_Result]):
+class Evaluator[Result]:
     """Computes ``function(model, batch)`` without gradients, and on a CPU with skipping and the fast kernels.
 
     ```python
@@ -37,7 +35,7 @@ class Evaluator(Generic[_Result]):
         ValueError: The model is not a module, or the function is not callable.
     """
 
-    def __init__(self, model: nn.Module, function: Callable[[Any, Any], _Result]) -> None:
+    def __init__(self, model: nn.Module, function: Callable[[Any, Any], Result]) -> None:
         if not isinstance(model, nn.Module):
             raise ValueError(f"model is a {type(model).__name__}: it must be a torch.nn.Module.")
         if not callable(function):
@@ -47,7 +45,7 @@ class Evaluator(Generic[_Result]):
         self._scope: ModelScope | None = None
         self._open()
 
-    def __call__(self, batch: Any) -> _Result:
+    def __call__(self, batch: Any) -> Result:
         """Move a batch to the model's device, as `Wavelet.step` does, and return the function's result for it."""
         self._open()
         weight = next(self._model.parameters(), None)
@@ -66,7 +64,7 @@ class Evaluator(Generic[_Result]):
         self._scope = None
         self._evaluation.close()
 
-    def __enter__(self) -> Evaluator[_Result]:
+    def __enter__(self) -> Evaluator[Result]:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -79,7 +79,7 @@ def complete_choice_of(text: str) -> functools.partial[Choice]:
 def _arguments(source: str) -> tuple[list[Any], dict[str, Any]]:
     try:
         call = ast.parse(source, mode="eval").body
-    except (SyntaxError, ValueError, RecursionError, MemoryError):
+    except SyntaxError, ValueError, RecursionError, MemoryError:
         call = None
     if not isinstance(call, ast.Call) or not isinstance(call.func, ast.Name):
         raise ValueError(f"give one name with its arguments in one pair of brackets, as {_EXAMPLE}")
@@ -94,5 +94,5 @@ def _value(node: ast.expr, source: str) -> Any:
         return _WORDS.get(node.id, node.id)
     try:
         return ast.literal_eval(node)
-    except (TypeError, ValueError, RecursionError):
+    except TypeError, ValueError, RecursionError:
         raise ValueError(f"{ast.get_source_segment(source, node)} is not a number, a word or a list") from None

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Generic, TypeVar
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
-Batch = TypeVar("Batch")
 
-
-class RandomBatches(Generic[Batch]):
+class RandomBatches[Batch]:
     """A loader that samples with replacement from PyTorch's global generator, with one draw per batch.
 
     Sampling with replacement needs hardly any state. The generator's state and `state_dict`, which counts the epoch's
@@ -66,7 +63,7 @@ class RandomBatches(Generic[Batch]):
             yield self._gather(rank + world_size * torch.randint(num_own, (self.batch_size,)))
 
 
-def ordered_batches(num_samples: int, batch_size: int, gather: Callable[[Tensor], Batch]) -> list[Batch]:
+def ordered_batches[Batch](num_samples: int, batch_size: int, gather: Callable[[Tensor], Batch]) -> list[Batch]:
     """All samples in order, in batches of one size; samples that do not fill a last batch are left out."""
     starts = range(0, num_samples - batch_size + 1, batch_size)
     return [gather(torch.arange(start, start + batch_size)) for start in starts]

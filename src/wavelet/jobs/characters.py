@@ -6,7 +6,7 @@ import math
 import sysconfig
 from functools import cache
 from pathlib import Path
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import numpy
 import torch
@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from wavelet.jobs.batches import RandomBatches, ordered_batches
 from wavelet.jobs.job import Job, set_seeds
 
-TextBatch: TypeAlias = tuple[Tensor, Tensor]
+type TextBatch = tuple[Tensor, Tensor]
 """Input characters and their next-character targets: two int64 tensors of shape ``(batch, length)``."""
 
 NUM_CHARACTERS = 96

@@ -10,7 +10,6 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeVar
 
 from wavelet._utils.text.terminal import printable
 from wavelet.jobs.data import image_tables, true_labels
@@ -23,8 +22,6 @@ from wavelet.jobs.data.sources import EVALUATED_DATA, VALIDATION_DATA, find_file
 from wavelet.jobs.data.table_examples import TableReader, offer_columns
 from wavelet.jobs.data.tables import NoHeader
 from wavelet.jobs.data.wrapped import check_not_wrapped
-
-_Data = TypeVar("_Data")
 
 
 @contextmanager
@@ -60,7 +57,7 @@ def read_request(sources: Sequence[Path], request: DataRequest) -> Examples:
 
 
 @_without_collections()
-def run_reader(read: Callable[[], _Data], request: DataRequest) -> _Data:
+def run_reader[Data](read: Callable[[], Data], request: DataRequest) -> Data:
     """Return what `read` returns. Its errors, and a lack of memory, become a ValueError that is safe to print."""
     try:
         with reporting_errors(request.source):

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import cache, partial
 from itertools import pairwise
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 import torch.nn.functional as F
@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from wavelet.jobs.batches import RandomBatches, ordered_batches
 from wavelet.jobs.job import Job, set_seeds
 
-DigitBatch: TypeAlias = tuple[Tensor, Tensor]
+type DigitBatch = tuple[Tensor, Tensor]
 """Images, float32 of shape ``(batch, 1, size, size)`` from 0 to 1, and labels, int64 of shape ``(batch,)``."""
 
 _NUM_VALIDATION = 360

@@ -65,7 +65,7 @@ def fitted_to(model: nn.Module, shape: tuple[int, ...]) -> nn.Module:
     try:
         try:
             return _tried(model, shape)
-        except (ValueError, RuntimeError):
+        except ValueError, RuntimeError:
             resized = _with_interpolated_positions(model, *shape[1:])
             if resized is None:
                 raise

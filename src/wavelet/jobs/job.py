@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from contextlib import contextmanager
 from dataclasses import KW_ONLY, dataclass
 from math import inf
-from typing import Any, NamedTuple, Protocol, TypeAlias, cast
+from typing import Any, NamedTuple, Protocol, cast
 
 import numpy
 import torch
@@ -129,8 +129,8 @@ def _require(good: bool, name: str, given: object, wanted: str) -> None:
         raise ValueError(f"{name}={shown} is not possible: give {wanted}.")
 
 
-Loss: TypeAlias = Callable[[nn.Module, Any], "Tensor | Mapping[str, Any]"]
-Metric: TypeAlias = Callable[[nn.Module, Any], Tensor]
+type Loss = Callable[[nn.Module, Any], Tensor | Mapping[str, Any]]
+type Metric = Callable[[nn.Module, Any], Tensor]
 
 
 class Evaluation(NamedTuple):

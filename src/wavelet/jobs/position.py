@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from itertools import chain
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -16,15 +16,13 @@ from wavelet.devices.fingerprint import fingerprints
 from wavelet.jobs.batches import num_ranks
 from wavelet.jobs.job import kept_random_state
 
-Batch = TypeVar("Batch")
-
 _CHANGED_BATCHES_WARNING = (
     "the loader gives other batches in this pass than when the run was saved, so some samples come twice and others "
     "not at all: let its data set shuffle a copy and not itself, or give the loader a state_dict."
 )
 
 
-class LoaderPosition(Iterator[Batch], Generic[Batch]):
+class LoaderPosition[Batch](Iterator[Batch]):
     """Iterate over ``loader`` for ``epochs`` epochs, with a position that can be saved and restored.
 
     A loader with ``state_dict`` and ``load_state_dict``, such as torchdata's ``StatefulDataLoader``, keeps its own

@@ -136,7 +136,7 @@ class SplitRequest:
             return cost.group(lengths, self.min_count, min_rows)
         groups = cost.best_groups(
             lengths,
-            max(2, measured.max_microbatches(lengths.sum(), threads)),
+            max(2, measured.max_microbatches(int(lengths.sum()), threads)),
             min_rows,
             measured.overhead(threads, skips=self.skips),
             overlaps=self.overlaps and not measured.is_serial,

@@ -116,7 +116,7 @@ class OperatorCall:
         for candidate in rules:
             try:
                 answer = candidate(self, *self.args, **self.kwargs)
-            except (StopRecomputationError, LazyTensorError, AuditError):
+            except StopRecomputationError, LazyTensorError, AuditError:
                 raise
             except Exception:  # torch takes the call, and raises its own error if the call is invalid
                 answer = None

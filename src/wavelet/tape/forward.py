@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -15,7 +15,6 @@ from wavelet.tape.held import HeldTensor
 from wavelet.tape.learning import Experience
 from wavelet.tape.savings import Savings
 
-_Handler = TypeVar("_Handler", bound=Callable[..., Any])
 _HANDLERS: dict[Any, list[Callable[..., Any]]] = {}
 
 
@@ -92,13 +91,13 @@ class ForwardPass:
         return func(*args, **kwargs)
 
 
-def handles(*operators: Any) -> Callable[[_Handler], _Handler]:
+def handles[Handler: Callable[..., Any]](*operators: Any) -> Callable[[Handler], Handler]:
     """Register ``handler(forward, func, args, kwargs)`` for operators on ordinary tensors in an optimized forward.
 
     A handler returns the result, or None to leave the call to the next. It must leave an invalid call to torch.
     """
 
-    def register(handler: _Handler) -> _Handler:
+    def register(handler: Handler) -> Handler:
         for operator in operators:
             _HANDLERS.setdefault(operator, []).append(handler)
         return handler

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
@@ -26,7 +26,6 @@ from wavelet.tape.savings import Savings
 if TYPE_CHECKING:
     from wavelet.exact_waves.ddp import DdpWaves
 
-_Module = TypeVar("_Module", bound=nn.Module)
 _INTERCEPTORS = Interceptors(
     module=modules.intercepting,
     function=boundaries.apply_function,
@@ -45,8 +44,8 @@ def _install(stack: ExitStack) -> None:
 _PATCH = Patch("tape", _install)
 
 
-def optimize(
-    model: _Module,
+def optimize[Model: nn.Module](
+    model: Model,
     *,
     skip: bool | None = None,
     fast_dropout: bool = True,
@@ -57,7 +56,7 @@ def optimize(
     fast_convolutions: bool | None = None,
     audit: int | None = None,
     waves: bool = False,
-) -> _Module:
+) -> Model:
     """Make a model's forward and backward cheaper, in place, and return the model.
 
     The loop, the loss, the backward and the evaluation stay as they are, and their code runs once for each batch. The
@@ -125,7 +124,7 @@ def optimize(
     return model
 
 
-def unoptimize(model: _Module) -> _Module:
+def unoptimize[Model: nn.Module](model: Model) -> Model:
     """Undo `optimize`, and return the model. Lazy tensors that it has returned stay valid."""
     _require_module(model)
     _end_waves(model)

@@ -131,7 +131,7 @@ def _is_dataclass_instance(value: Any) -> bool:
 def _parameter_names(kind: Any) -> tuple[str, ...]:
     try:
         parameters = list(inspect.signature(kind.forward).parameters.values())[1:]
-    except (TypeError, ValueError, AttributeError):  # as for a scripted module
+    except TypeError, ValueError, AttributeError:  # as for a scripted module
         return ()
     return tuple(parameter.name for parameter in parameters if parameter.kind <= parameter.POSITIONAL_OR_KEYWORD)
 

@@ -18,14 +18,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from types import FunctionType
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
 from torch.nn import functional as F
 
 Rule = Callable[..., Any]
-_Rule = TypeVar("_Rule", bound=Rule)
 
 RULES: dict[Any, list[Rule]] = {}
 """The rules of each operator, in the order in which they are asked."""
@@ -48,10 +47,10 @@ def named(names: str) -> list[Any]:
     return [operator for operator in dict.fromkeys(found) if callable(operator) and operator not in _CALLING_METHODS]
 
 
-def rule(names: str = "", *operators: Any) -> Callable[[_Rule], _Rule]:
+def rule[Registered: Rule](names: str = "", *operators: Any) -> Callable[[Registered], Registered]:
     """Register a rule for torch's operators with these ``names``, and for further ``operators``."""
 
-    def register(function: _Rule) -> _Rule:
+    def register(function: Registered) -> Registered:
         for operator in (*named(names), *operators):
             RULES.setdefault(operator, []).append(function)
         return function
@@ -59,10 +58,10 @@ def rule(names: str = "", *operators: Any) -> Callable[[_Rule], _Rule]:
     return register
 
 
-def library_rule(*names: str) -> Callable[[_Rule], _Rule]:
+def library_rule[Registered: Rule](*names: str) -> Callable[[Registered], Registered]:
     """Register a rule for the functions of other libraries with these names."""
 
-    def register(function: _Rule) -> _Rule:
+    def register(function: Registered) -> Registered:
         for name in names:
             LIBRARY_RULES.setdefault(name, []).append(function)
         return function

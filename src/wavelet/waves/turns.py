@@ -122,7 +122,7 @@ class Turns:
             raise
 
     def _free_lock(self) -> None:
-        """Release the lock if Ctrl-C has left it held, which can happen in any `with` from Python 3.14 on."""
+        """Release the lock if Ctrl-C has left it held, which can happen in any `with`."""
         with suppress(RuntimeError):
             while True:
                 self._lock.release()

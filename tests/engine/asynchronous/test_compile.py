@@ -10,7 +10,6 @@ from torch._dynamo import eval_frame
 import wavelet
 from tests.support import oracle
 from tests.support.models import batches, loss, mlp, trained_weights
-from tests.support.torch_versions import IS_OLDEST
 from wavelet.engine.asynchronous.replica import check_model
 
 RULES = ["predicted", "neighbour"]
@@ -99,7 +98,6 @@ def test_compiled_replicas_by_the_default_compiler():
     check(small, "neighbour", compile=True)
 
 
-@pytest.mark.skipif(IS_OLDEST, reason="torch 2.8 compiles each replica")
 @pytest.mark.parametrize("build", [small, own], ids=["torch's layers", "own layers"])
 def test_waves_share_what_was_compiled(build, compiler, monkeypatch):
     use(monkeypatch, compiler)

@@ -94,8 +94,7 @@ def test_an_error_in_backward_is_raised_with_its_own_traceback(rule, at):
 def test_the_error_says_where_it_happened():
     _, _, engine = make(loss_function=fail_at(3), accumulate=2)
     _, error = run(engine)
-    if sys.version_info >= (3, 11):
-        assert any("backward of batch 3 on the tock-wave" in note for note in error.__notes__)
+    assert any("backward of batch 3 on the tock-wave" in note for note in error.__notes__)
 
 
 def test_an_error_in_the_optimizer_keeps_the_last_whole_update():
@@ -276,7 +275,7 @@ def test_ctrl_c_around_any_lock():
 
 
 def test_closing_works_after_ctrl_c_has_left_the_lock_held():
-    """As it can in any `with` from Python 3.14 on."""
+    """As it can in any `with`."""
     _, _, engine = make(timeout=2)
     engine.step(batches(1)[0])
     engine.runtime._turns._lock.acquire()

@@ -8,7 +8,6 @@ from torch import nn
 
 import wavelet
 from tests.support.models import assert_same, batches, loss, mlp
-from tests.support.torch_versions import IS_OLDEST
 
 pytestmark = pytest.mark.usefixtures("on_replicas")
 
@@ -112,7 +111,6 @@ def test_watching_changes_no_number():
     assert len(losses) == 1
 
 
-@pytest.mark.skipif(IS_OLDEST, reason="torch 2.8 cannot trace the watcher, and raises under fullgraph=True")
 def test_functions_compiled_inside_the_model_work():
     """The compiler must not trip over the watcher."""
 

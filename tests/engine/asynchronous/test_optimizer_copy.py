@@ -185,7 +185,7 @@ def test_what_only_reads_gradients_leaves_them_as_they_are(kind, choices):
         for largest_norm in (None, 0.5):
             copied.step(gradients, copied.applied, largest_norm, keeps=True)
         said.add(copied.only_reads())
-        assert not copied.only_reads() or all(map(torch.equal, gradients, before)), options
+        assert not copied.only_reads() or all(map(torch.equal, gradients, before, strict=True)), options
     assert True in said
 
 

@@ -3,8 +3,6 @@
 A number in a test's name is that of the report, which is PyTorch's unless another project is named.
 """
 
-import sys
-
 import pytest
 import torch
 
@@ -13,7 +11,6 @@ from tests.support.models import assert_same, batches, loss, trained_weights
 from tests.support.oracle import Serial
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="notes on exceptions")
 def test_composer_2117_out_of_memory_says_what_to_change_and_leaves_whole_weights():
     """Running out of memory in a backward left half an update on some ranks, and the message helped nobody."""
 

@@ -6,11 +6,11 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch import nn
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+from torch.distributed.fsdp import fully_shard
 
 import wavelet
 from tests.exchange.ranks import run, run_all
 from tests.support.models import assert_same
-from tests.support.torch_versions import fully_shard
 from wavelet.exchange import Alone, LocalSGD
 
 pytestmark = pytest.mark.distributed

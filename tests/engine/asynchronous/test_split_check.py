@@ -2,7 +2,6 @@
 
 import linecache
 import random
-import sys
 import warnings
 
 import pytest
@@ -187,7 +186,6 @@ def test_state_with_an_entry_per_sample_is_reported():
         first_update(lambda model, x: model(x).square().mean(), torch.randn(8, 5, 8), model=Recurrent())
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="exceptions have no notes")
 def test_an_error_of_the_forward_says_that_it_had_a_part():
     def of_whole_batches(model, batch):
         return cross_entropy(model(batch[0]), torch.zeros(16, dtype=torch.long))

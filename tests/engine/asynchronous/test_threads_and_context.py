@@ -257,7 +257,6 @@ def test_a_default_device_elsewhere_does_no_harm(rule):
                     engine.step(batch)
         finally:
             torch.set_default_device(None)
-            vars(torch._GLOBAL_DEVICE_CONTEXT).pop("device_context", None)  # or torch 2.8's get_default_device raises
         found.append(trained_weights(model))
     assert_same(*found)
 

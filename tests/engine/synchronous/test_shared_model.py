@@ -9,7 +9,6 @@ from torch.nn import functional as F
 import wavelet
 from tests.support import models
 from tests.support.texts import WORDS, Text, assert_close, assert_plain, classify, gradients, next_token, pooled, texts
-from tests.support.torch_versions import TICK_TOCK
 from wavelet.devices import allocator
 
 
@@ -81,7 +80,7 @@ def test_tensors_outside_the_model_and_earlier_gradients_are_added_to():
     found, temperature.grad = [temperature.grad, *gradients(model)], None
     (sum(loss(model, texts(seed)) for seed in range(2)) / 2).backward()
     assert_close(found, [temperature.grad, *gradients(model)])
-    assert engine.schedule.name == TICK_TOCK
+    assert engine.schedule.name == "tick-tock"
 
 
 @pytest.mark.parametrize("outside", [False, True])
@@ -97,7 +96,7 @@ def test_autocast(outside):
         loss = next_token(model, texts())
     loss.backward()
     assert_close(found, gradients(model), 2e-2)
-    assert engine.schedule.name == TICK_TOCK
+    assert engine.schedule.name == "tick-tock"
 
 
 def test_lbfgs_is_given_its_closure():
@@ -148,4 +147,4 @@ def test_a_forward_that_freezes_the_model_for_a_while_waits_for_the_backward():
     model = Text()
     with wavelet.Wavelet(model, None, loss, microbatches="auto") as engine:
         assert_plain(engine, model, loss, texts(), path="split skipping")
-    assert engine.schedule.name == TICK_TOCK
+    assert engine.schedule.name == "tick-tock"

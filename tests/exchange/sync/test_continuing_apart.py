@@ -67,7 +67,7 @@ def test_a_run_that_is_continued_in_mid_period_is_bitwise_the_same():
     ]
     for case, ranks in zip(cases, run_all(resume, 2, cases), strict=True):
         for undisturbed, continued in ranks:
-            assert all(map(torch.equal, undisturbed, continued)), case
+            assert all(map(torch.equal, undisturbed, continued, strict=True)), case
 
 
 def continued_otherwise(rank, size, flush):

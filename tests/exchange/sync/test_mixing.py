@@ -70,7 +70,7 @@ def test_after_a_flush_buffers_are_alike_too():
     ]
     for case, ranks in zip(cases, run_all(flushed, 2, cases), strict=True):
         for mine, theirs in zip(*ranks, strict=True):
-            assert all(map(torch.equal, mine, theirs)), case
+            assert all(map(torch.equal, mine, theirs, strict=True)), case
 
 
 def agree(rank, size):

@@ -100,7 +100,7 @@ def test_json_in_a_text_file(read, content):
 
 @pytest.mark.parametrize("form", ["{0};{1}", "{0},{1}", "{0} ||| {1}", "{0}@{1}", "{0} {1}", "{1};{0}"])
 def test_lines_with_labels_are_not_plain_text(remedies, form):
-    written = list(map(form.format, TEXTS, LABELS))
+    written = list(map(form.format, TEXTS, LABELS, strict=True))
     classified, whole = remedies("\n".join(written), "seem to have labels", "txt")
     assert (texts_and_labels(classified), whole.texts) == ((TEXTS, LABELS), written)
 

@@ -23,7 +23,7 @@ from .test_saved_reading import FOR_IMAGES, FOR_TEXTS
 pytestmark = [pytest.mark.usefixtures("in_empty_folder"), pytest.mark.filterwarnings("error::wavelet.DataWarning")]
 TEXTS = [f"The box number {number} came late" for number in range(12)]
 LABELS = ["fine", "spam"] * 6
-BODY = "".join(map("{}\t{}\n".format, TEXTS, LABELS))
+BODY = "".join(map("{}\t{}\n".format, TEXTS, LABELS, strict=True))
 
 
 @pytest.mark.parametrize("header", ["comments\tspam", "Mail body\tVerdict", "What did the customer tell us?\tKind"])

@@ -61,7 +61,7 @@ def test_offers(read, columns, offers):
 
 @pytest.mark.parametrize("labels", [["7", "2", "0,17", "3", "7", "2,3"], ["rot", "rust", "rot|rust"] * 2])
 def test_lists_of_classes_are_named_and_not_offered_as_scores(read, labels):
-    content = "\n".join(map("{}\t{}".format, TEXTS, labels))
+    content = "\n".join(map("{}\t{}".format, TEXTS, labels, strict=True))
     with pytest.raises(ValueError, match="to classify") as refusal:
         read(content, "tsv")
     with pytest.raises(ValueError, match=r"seems to list several classes.*multi_label"):

@@ -16,7 +16,7 @@ REPEATED = [text.replace(",", "") for text in TEXTS] * 5
 )
 def test_a_label_on_each_line(remedies, form, labels, case):
     texts = list(map(case, TEXTS))
-    written = list(map(form.format, texts, labels * 2))
+    written = list(map(form.format, texts, labels * 2, strict=True))
     classified, whole = remedies("\n".join(written), "seem to have labels", "txt")
     assert (texts_and_labels(classified), whole.texts) == ((texts, labels * 2), written)
 
@@ -24,14 +24,14 @@ def test_a_label_on_each_line(remedies, form, labels, case):
 @pytest.mark.filterwarnings("ignore:.*only line")
 def test_labels_that_are_no_words_need_not_repeat(remedies):
     labels = ["TREE:sound", "TREE:ill", "WOOD:fuel", "TREE:bent"]
-    content = "\n".join(map("{} {}".format, labels, TEXTS))
+    content = "\n".join(map("{} {}".format, labels, TEXTS, strict=True))
     classified, _ = remedies(content, "'TREE:sound' in line 1", "txt", flags="--task classification")
     assert texts_and_labels(classified) == (TEXTS, labels)
 
 
 def test_a_title_does_not_hide_the_labels_of_a_short_file(read):
     with pytest.raises(ValueError, match="'keep' in line 2"):
-        read("\n".join(["Trees", *map("{} {}.".format, ["keep", "fell"] * 3, REPEATED)]), "txt")
+        read("\n".join(["Trees", *map("{} {}.".format, ["keep", "fell"] * 3, REPEATED, strict=True)]), "txt")
 
 
 @pytest.mark.parametrize(

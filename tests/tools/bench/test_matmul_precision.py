@@ -75,7 +75,6 @@ def test_the_trial_leaves_no_trace(monkeypatch):
     assert torch.equal(torch.get_rng_state(), random_state)
 
 
-@pytest.mark.skipif(not hasattr(torch.backends, "fp32_precision"), reason="torch 2.8 has only one setting")
 def test_a_job_keeps_a_precision_of_its_own(monkeypatch):
     imitate(monkeypatch, **WITH_BF16_VECTORS)
     model = torch.nn.Linear(2, 2)

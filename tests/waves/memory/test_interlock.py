@@ -74,7 +74,7 @@ def walk(parts, table, earlier=None):
     seen, waiting, most = {start}, [start], 0
     while waiting:
         places = waiting.pop()
-        most = max(most, sum(map(held, batches, places)))
+        most = max(most, sum(map(held, batches, places, strict=True)))
         for n in range(count):
             if may_step(places, n):
                 after = (*places[:n], places[n] + 1, *places[n + 1 :])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from torch._C import _autograd
@@ -16,7 +16,6 @@ from torch.utils._device import DeviceContext
 from wavelet._utils._torch.interception import is_in_transform, saved_tensor_hooks
 from wavelet._utils._torch.tensors import outside_all_modes
 
-_Function = TypeVar("_Function", bound=Callable[..., Any])
 num_function_modes = torch._C._len_torch_function_stack
 dynamo_callback: Callable[[], Any] = eval_frame.get_eval_frame_callback
 """Returns something true inside a compiled function, also in the parts of it that run eagerly."""
@@ -111,13 +110,13 @@ def without_function_mode(kind: type) -> Iterator[None]:
             torch._C._push_on_torch_function_stack(mode)
 
 
-def never_compiled(*, callees_too: bool) -> Callable[[_Function], _Function]:
+def never_compiled[Function: Callable[..., Any]](*, callees_too: bool) -> Callable[[Function], Function]:
     """Keep Dynamo from compiling a function as a frame of its own. It may still inline the function into its caller.
 
     Unlike ``torch.compiler.disable``, this does not import Dynamo, and costs nothing in each call.
     """
 
-    def mark(function: _Function) -> _Function:
+    def mark(function: Function) -> Function:
         actions = eval_frame._FrameAction
         strategy = eval_frame._FrameExecStrategy(actions.SKIP, actions.SKIP if callees_too else actions.DEFAULT)
         eval_frame.set_code_exec_strategy(function.__code__, strategy)

@@ -14,7 +14,6 @@ from torch.utils import checkpoint
 ALLOCATION_EVENT = torch._C._profiler._EventType.Allocation
 is_profiling = torch._C._autograd._profiler_enabled
 StopRecomputationError = checkpoint._StopRecomputationError
-SHOWS_SAVED_HOOKS = hasattr(torch._C._autograd.SavedTensor, "unpack_hook")  # not in torch 2.8
 
 
 class ActivationDropped(RuntimeError):
@@ -126,7 +125,7 @@ def has_hooks(node: Any) -> bool:
     for name in _saved_names(type(node)):  # type: ignore[arg-type]
         saved = getattr(node, name)
         for tensor in saved if isinstance(saved, tuple) else (saved,):
-            if tensor is not None and (not SHOWS_SAVED_HOOKS or tensor.unpack_hook is not None):
+            if tensor is not None and tensor.unpack_hook is not None:
                 return True
     return False
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import functools
 from collections.abc import Sequence
 from datetime import timedelta
@@ -55,44 +54,6 @@ def named_group(name: str, members: list[int], backend: str | None, timeout: tim
         world.bound_device_id = device
     c10d._world.pg_group_ranks[group] = {rank: index for index, rank in enumerate(members)}
     return group
-
-
-def set_shard_collectives(module: Any, all_gather: Any, reduce_scatter: Any) -> None:
-    """Give an FSDP2 module custom collectives. Torch 2.8 has no API for that, so there they replace its group."""
-    if hasattr(module, "set_custom_all_gather"):
-        module.set_custom_all_gather(all_gather)
-        module.set_custom_reduce_scatter(reduce_scatter)
-        return
-    parameters = module._get_fsdp_state()._fsdp_param_group
-    if parameters is None:
-        return
-    shared = parameters.mesh_info
-    parameters.mesh_info = copy.copy(shared)
-    parameters.mesh_info.shard_process_group = _RoutedGroup(shared.shard_process_group, all_gather, reduce_scatter)
-    if parameters.post_forward_mesh_info is shared:
-        parameters.post_forward_mesh_info = parameters.mesh_info
-
-
-class _RoutedGroup:
-    """Stands in for a process group, and routes the two collectives of torch 2.8's FSDP2 to functions."""
-
-    def __init__(self, group: Any, all_gather: Any, reduce_scatter: Any) -> None:
-        self.group: Any = group.group if isinstance(group, _RoutedGroup) else group
-        self.rank, self.size, self.group_name = group.rank, group.size, group.group_name
-        self._all_gather, self._reduce_scatter = all_gather, reduce_scatter
-
-    # When a collective raises, torch looks its group up in order to log the error.
-    def __hash__(self) -> int:
-        return hash(self.group)
-
-    def __eq__(self, other: object) -> bool:
-        return other is self or other is self.group
-
-    def _allgather_base(self, output: Any, given: Any, options: Any) -> Any:
-        return self._all_gather(output, given, self.group, options.asyncOp)
-
-    def _reduce_scatter_base(self, output: Any, given: Any, options: Any) -> Any:
-        return self._reduce_scatter(output, given, self.group, options.reduceOp, options.asyncOp)
 
 
 def pin_shards(module: Any) -> None:

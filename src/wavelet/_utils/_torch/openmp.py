@@ -27,5 +27,5 @@ def _address_of(function: str, library: str | None) -> int | None:
     """Look a function up in a library, or for None in the global symbols of the process."""
     try:
         return ctypes.cast(ctypes.CDLL(library)[function], ctypes.c_void_p).value
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return None

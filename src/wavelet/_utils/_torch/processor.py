@@ -184,10 +184,7 @@ def _float32_setting(family: Family) -> str:
     """Return the precision that the program allows oneDNN for float32, such as ``"bf16"``, ``"tf32"`` or ``"ieee"``."""
     if not _uses_onednn():
         return "ieee"
-    if hasattr(torch.backends, "fp32_precision"):
-        return str(getattr(torch.backends.mkldnn, family).fp32_precision)
-    is_lowered = family == "matmul" and torch.get_float32_matmul_precision() == "medium"  # torch 2.8 has only this
-    return "bf16" if is_lowered else "ieee"
+    return str(getattr(torch.backends.mkldnn, family).fp32_precision)
 
 
 def has_default_precision() -> bool:

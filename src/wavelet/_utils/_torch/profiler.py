@@ -49,7 +49,7 @@ def quiet_profiler() -> Iterator[None]:
     library, variable = _LOG_LEVELS.get(sys.platform, _LOG_LEVELS["linux"])
     try:
         level = ctypes.c_int.in_dll(ctypes.CDLL(f"{torch.__path__[0]}/lib/{library}"), variable)
-    except (OSError, ValueError):  # torch was built with another logger
+    except OSError, ValueError:  # torch was built with another logger
         yield
         return
     before, level.value = level.value, max(level.value, 2)

@@ -19,14 +19,14 @@ PICKLED_NAMES = {
 
 
 def new_index(tensors: dict[str, Any], places: dict[Any, Any]) -> metadata.Metadata:
-    """Return a DCP index. In torch 2.8 it has no version.
+    """Return a DCP index.
 
     Args:
         tensors: The `TensorStorageMetadata` of each tensor, by name.
         places: The `StorageInfo`, with the file, the offset and the length, for each `MetadataIndex`.
     """
     index = metadata.Metadata(tensors, storage_data=places, storage_meta=metadata.StorageMeta())
-    index.version = getattr(filesystem, "CURRENT_DCP_VERSION", None)
+    index.version = filesystem.CURRENT_DCP_VERSION
     return index
 
 

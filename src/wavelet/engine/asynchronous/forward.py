@@ -229,8 +229,7 @@ class Forward:
                 self._exchange.after_forward(wave.index, moved)
         except BaseException as error:
             random_state.restore()
-            may_be_size = self._is_divided and isinstance(error, (RuntimeError, ValueError, IndexError))
-            if may_be_size and hasattr(error, "add_note"):  # from Python 3.11 on
+            if self._is_divided and isinstance(error, (RuntimeError, ValueError, IndexError)):
                 error.add_note(
                     f"The batch was split, and this was a microbatch with {part.samples} samples. Check for sizes "
                     "that only hold for the whole batch, such as a padded length."

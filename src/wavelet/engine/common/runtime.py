@@ -6,7 +6,7 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Self
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -23,8 +23,6 @@ from wavelet.waves.schedules import Schedule
 
 if TYPE_CHECKING:
     from wavelet.waves.memory.plan import Plan
-
-_Self = TypeVar("_Self", bound="Runtime")
 
 
 class Scheduling:
@@ -127,7 +125,7 @@ class Runtime(ABC):
     def stop_recording(self) -> None:
         """End the log, and convert its timestamps to seconds."""
 
-    def __enter__(self: _Self) -> _Self:
+    def __enter__(self) -> Self:
         self.check_open()
         return self
 

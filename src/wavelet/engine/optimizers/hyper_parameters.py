@@ -35,7 +35,7 @@ def same_value(old: Any, new: Any) -> bool:
         return isinstance(old, Tensor) and isinstance(new, Tensor) and torch.equal(old, new)
     try:
         return type(old) is type(new) and bool(old == new)
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         return False
 
 

@@ -82,7 +82,7 @@ class BatchGradient(Work):
             self.complete()
             return
         self.abandon()
-        if not self._split.is_whole and hasattr(error, "add_note"):  # from Python 3.11 on
+        if not self._split.is_whole:
             count = len(self._split.microbatches)
             error.add_note(f"Wavelet ran this batch as {count} microbatches; microbatches=1 keeps it whole.")
         if self._is_spoiled and self._request.on_spoiled is not None:

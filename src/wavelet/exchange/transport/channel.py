@@ -13,7 +13,7 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -23,8 +23,6 @@ from wavelet.exchange.errors import ExchangeError
 from wavelet.exchange.exchange import Count, Exchange, ExchangeRuntime, Setting
 from wavelet.exchange.transport.heartbeat import Heartbeat
 from wavelet.exchange.transport.ranks import Ranks
-
-Kind = TypeVar("Kind", bound="Flight")
 
 
 class Channel:
@@ -54,7 +52,9 @@ class Channel:
         """Start sending heartbeats, and watching for other ranks' failures, as `Exchange.watch` describes."""
         self._heartbeat = Heartbeat(self.ranks.group, self.ranks.of_first(uuid.uuid4().hex), describe, on_failure)
 
-    def open(self, kind: type[Kind], number: int, size: int, check: Callable[[Flight], None] | None = None) -> Kind:
+    def open[Kind: Flight](
+        self, kind: type[Kind], number: int, size: int, check: Callable[[Flight], None] | None = None
+    ) -> Kind:
         """Open the next exchange, for batch ``number``. It consists of a header and ``size`` more collectives.
 
         Args:

@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from wavelet._utils._torch.distributed import pin_shards, set_shard_collectives
+from wavelet._utils._torch.distributed import pin_shards
 from wavelet.exchange.errors import ExchangeError
 
 
@@ -50,7 +50,8 @@ def send_both_ways(model: nn.Module, group: dist.ProcessGroup | None = None, tim
     """
     for number, module in enumerate(_sharded_modules(model)):
         pin_shards(module)
-        set_shard_collectives(module, _Gather(group, number, timeout), _Reduce(group, number, timeout))
+        module.set_custom_all_gather(_Gather(group, number, timeout))
+        module.set_custom_reduce_scatter(_Reduce(group, number, timeout))
 
 
 _gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor

@@ -8,15 +8,13 @@ import threading
 import time
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 import torch.distributed as dist
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 
 from wavelet._utils._torch.distributed import default_store
 from wavelet.exchange.errors import ExchangeError
-
-Result = TypeVar("Result")
 
 SECONDS = 1.0
 """The interval between two heartbeats."""
@@ -139,7 +137,7 @@ class Heartbeat:
         return PrefixStore(f"wavelet/{self._name}", store)
 
 
-def _with_timeout(ask: Callable[[], Result]) -> Result:
+def _with_timeout[Result](ask: Callable[[], Result]) -> Result:
     """Return ``ask()``, which runs in its own thread because an unreachable store never answers.
 
     Raises:

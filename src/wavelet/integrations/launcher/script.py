@@ -88,7 +88,7 @@ def hide_launcher_in_traceback() -> None:
 
 def _adds_folder() -> bool:
     """Whether Python puts the script's folder first in ``sys.path``."""
-    return not (sys.flags.isolated or getattr(sys.flags, "safe_path", False))
+    return not sys.flags.safe_path
 
 
 def _become_main(argv: list[str], folder: Path) -> dict[str, Any]:
@@ -100,6 +100,4 @@ def _become_main(argv: list[str], folder: Path) -> dict[str, Any]:
     if "__mp_main__" in sys.modules:  # the name under which spawned workers pickle the script's classes
         sys.modules["__mp_main__"] = main
     vars(main).update(__builtins__=builtins)
-    if sys.version_info < (3, 14):  # later versions compute the annotations when asked, unless this name exists
-        vars(main).update(__annotations__={})
     return vars(main)

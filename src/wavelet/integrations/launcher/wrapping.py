@@ -11,7 +11,7 @@ import functools
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Self
 
 from wavelet._utils.text.warnings import BudgetWarning, warn
 from wavelet.integrations.launcher.imports import watching_imports
@@ -19,8 +19,6 @@ from wavelet.integrations.schedule_log import ScheduleLog
 
 if TYPE_CHECKING:
     from wavelet.waves.schedules import Schedule
-
-_Self = TypeVar("_Self", bound="FrameworkPatch")
 
 
 class Wrapper(NamedTuple):
@@ -77,7 +75,7 @@ class FrameworkPatch:
             del self._active[type(self)]
         self._changes.close()
 
-    def __enter__(self: _Self) -> _Self:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:

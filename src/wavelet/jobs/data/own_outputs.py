@@ -74,6 +74,6 @@ def _head_of(path: Path) -> str:
     try:
         with opened(path) as file:
             head = file.read(_HEAD_BYTES) + file.readline(MAX_EXAMPLE_BYTES)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
     return str(webencodings.decode(head, webencodings.UTF8)[0])  # PowerShell redirects standard output as UTF-16

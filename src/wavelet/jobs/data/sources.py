@@ -169,7 +169,7 @@ def _listed(file: Path, key: str) -> list[Any]:
     """The list under `key` in a file that ``save_to_disk`` writes; empty if this is no such file."""
     try:
         return list(json.loads(file.read_bytes())[key])
-    except (FileNotFoundError, ValueError, KeyError, TypeError):
+    except FileNotFoundError, ValueError, KeyError, TypeError:
         return []
 
 

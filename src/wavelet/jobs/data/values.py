@@ -9,12 +9,11 @@ import re
 import unicodedata
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from wavelet._utils.text.terminal import printable
 from wavelet._utils.text.warnings import DataWarning, warn
 
-_Item = TypeVar("_Item")
 _NUM_SAMPLED = 1000
 _NUMBER_BYTES = 8
 _SURROGATE = re.compile(r"[\ud800-\udfff]")
@@ -81,7 +80,7 @@ def parsed_cell(value: Any) -> Any:
     return value
 
 
-def spread(items: Sequence[_Item]) -> Sequence[_Item]:
+def spread[Item](items: Sequence[Item]) -> Sequence[Item]:
     """Return an evenly spaced sample that begins with the first item, since a file may be sorted by its label."""
     return items[:: math.ceil(len(items) / _NUM_SAMPLED) or 1]
 

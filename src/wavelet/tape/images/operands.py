@@ -7,7 +7,7 @@ forward and exposed in its recomputation, or the reverse, and both must save the
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from weakref import WeakSet
 
 import torch
@@ -23,17 +23,18 @@ from wavelet.tape.forward import ForwardPass, handles
 from wavelet.tape.images.hidden import HiddenImages
 from wavelet.tape.images.tensor import ImageTensor, has_two_layouts, hidden_state
 
-_Handler = TypeVar("_Handler", bound=Callable[..., Any])
 HANDLERS: dict[Any, list[Callable[..., Any]]] = {}
 """The handlers that may get image tensors, by their operator. They are called as those of `handles` are."""
 _CONVERTING: WeakSet[ForwardPass] = WeakSet()
 """The forwards in which a convolution has converted its input."""
 
 
-def handles_images(*operators: Any, ordinary_too: bool = False) -> Callable[[_Handler], _Handler]:
+def handles_images[Handler: Callable[..., Any]](
+    *operators: Any, ordinary_too: bool = False
+) -> Callable[[Handler], Handler]:
     """Register a handler for calls with image tensors, and with ``ordinary_too`` also for those without any."""
 
-    def register(handler: _Handler) -> _Handler:
+    def register(handler: Handler) -> Handler:
         for operator in operators:
             HANDLERS.setdefault(operator, []).append(handler)
         return handles(*operators)(handler) if ordinary_too else handler

@@ -205,7 +205,7 @@ def serve() -> None:
     try:
         work = pickle.loads(bytes.fromhex(sys.stdin.readline()))
         send("result", **work())
-    except (KeyboardInterrupt, BrokenPipeError):
+    except KeyboardInterrupt, BrokenPipeError:
         os._exit(130)
     except Exception as error:
         send("failed", reason=reason(error), traceback=traceback.format_exc())

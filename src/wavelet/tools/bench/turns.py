@@ -5,15 +5,12 @@ from __future__ import annotations
 import contextlib
 import statistics
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from wavelet.tools.bench.launch import RunFailed
 
-Key = TypeVar("Key", bound=Hashable)
-Value = TypeVar("Value")
 
-
-def take_turns(
+def take_turns[Key: Hashable, Value](
     systems: Iterable[Key],
     num_rounds: int,
     measure: Callable[[Key, int], Value | None],
@@ -49,7 +46,9 @@ def take_turns(
 
 
 @contextlib.contextmanager
-def recording_failure(failures: dict[Key, RunFailed] | None, system: Key, *, baseline: Key) -> Iterator[None]:
+def recording_failure[Key: Hashable](
+    failures: dict[Key, RunFailed] | None, system: Key, *, baseline: Key
+) -> Iterator[None]:
     """Record a `RunFailed` of `system`. The baseline's failure is raised, since nothing can be compared without it."""
     try:
         yield

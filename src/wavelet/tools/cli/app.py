@@ -105,7 +105,7 @@ def run(arguments: Sequence[str] | None = None) -> int:
         return _complain(2, _with_hint(error.format_message(), arguments), is_common=True)  # type: ignore[attr-defined]
     except CommandError as refusal:
         return _complain(2, str(refusal), is_common=True)
-    except (KeyboardInterrupt, typer.Abort):  # Abort is what older versions of typer make of it
+    except KeyboardInterrupt, typer.Abort:  # Abort is what older versions of typer make of it
         code = 130
     except Terminated as end:
         return _complain(end.exit_code, str(end), is_common=True)

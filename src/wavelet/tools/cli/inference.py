@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -22,7 +22,6 @@ from wavelet.tools.report.progress import Bar
 if TYPE_CHECKING:
     from wavelet.jobs.saved_model import SavedModel
 
-_Item = TypeVar("_Item")
 
 Model = Annotated[
     str, typer.Argument(metavar="MODEL", help="The --output of wavelet train, or a fine-tuned Hugging Face model.")
@@ -64,7 +63,7 @@ def load_model(
     return load_saved(model, record, settings.max_length, options.choose_device(device))
 
 
-def counted(items: Iterable[_Item], bar: Bar) -> Iterator[_Item]:
+def counted[Item](items: Iterable[Item], bar: Bar) -> Iterator[Item]:
     """Yield the items, and advance the progress bar after each."""
     for count, item in enumerate(items, 1):
         yield item

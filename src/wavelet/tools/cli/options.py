@@ -31,7 +31,7 @@ class CommandError(Exception):
     """A usage error, whose message is one sentence for the user."""
 
 
-class RuleOption(str, enum.Enum):
+class RuleOption(enum.StrEnum):
     """The update rules, the default first."""
 
     synchronous = "synchronous"
@@ -40,7 +40,7 @@ class RuleOption(str, enum.Enum):
     delayed = "delayed"
 
 
-class StreamsOption(str, enum.Enum):
+class StreamsOption(enum.StrEnum):
     """Where the waves launch their kernels on a GPU."""
 
     auto = "auto"
@@ -48,7 +48,7 @@ class StreamsOption(str, enum.Enum):
     shared = "shared"
 
 
-class Experiment(str, enum.Enum):
+class Experiment(enum.StrEnum):
     """The kinds of parallelism that the paper measures."""
 
     data = "data"

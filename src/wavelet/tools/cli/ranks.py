@@ -7,11 +7,9 @@ import os
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 from wavelet.tools.report.progress import tell
-
-Result = TypeVar("Result")
 
 
 def default_store() -> Any:
@@ -120,7 +118,7 @@ def meet() -> Iterator[None]:
     dist.destroy_process_group()
 
 
-def recorded(function: Callable[..., Result]) -> Callable[..., Result]:
+def recorded[Result](function: Callable[..., Result]) -> Callable[..., Result]:
     """On several ranks, wrap ``function`` so that torchrun reports the exception of the rank that failed first."""
     if num_ranks() == 1:
         return function

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from wavelet.tools.cli.saving import SavedRun
 
 
-class ScheduleOption(str, enum.Enum):
+class ScheduleOption(enum.StrEnum):
     """What the learning rate does after the warm-up."""
 
     constant = "constant"
@@ -28,7 +28,7 @@ class ScheduleOption(str, enum.Enum):
     cosine = "cosine"
 
 
-class ValidateOption(str, enum.Enum):
+class ValidateOption(enum.StrEnum):
     """When the model is validated."""
 
     epochs = "epochs"

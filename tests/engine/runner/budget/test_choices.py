@@ -16,7 +16,6 @@ from tests.support import models
 from tests.support.logs import Log
 from tests.support.models import assert_same
 from tests.support.texts import Text, assert_close, gradients, joined, next_token, texts
-from tests.support.torch_versions import IS_OLDEST, needs_second_wave
 from tests.waves.test_executor import sleeping
 from wavelet.devices import allocator
 from wavelet.devices.available_memory import available_bytes
@@ -55,7 +54,7 @@ def test_the_bound_holds_over_200_batches_with_the_longest_last(peak):
         for seed, longest in enumerate([*(draw.randint(5, 70) for _ in range(199)), 150]):
             engine.step(texts(seed, 12 if seed == 199 else 6, longest=longest))
             waves.add(engine.schedule.waves)
-    assert 2 in waves or IS_OLDEST
+    assert 2 in waves
     assert peak() <= 2 * MIB
     next_token(model, texts(199, 12, longest=150)).backward()
     assert peak() > 6 * MIB
@@ -72,7 +71,6 @@ def test_any_batch_fits_with_the_same_gradient(peak, size):
     assert_close(found, gradients(model))
 
 
-@needs_second_wave
 def test_one_long_text_does_not_cost_the_short_ones_their_second_wave(peak):
     model, sizes = Text(width=64, depth=4), Log()
     batch = joined([texts(0, 24, longest=16), texts(1, 1, longest=190, padding="none")])
@@ -95,7 +93,6 @@ def test_one_long_text_does_not_cost_the_short_ones_their_second_wave(peak):
     assert_close(found, gradients(model))
 
 
-@needs_second_wave
 def test_the_timeline_draws_each_microbatch_at_its_own_size():
     batch = joined([texts(0, 24, longest=16), texts(1, 1, longest=190, padding="none")])
     with wavelet.Wavelet(Text(width=64, depth=4), None, next_token, budget=4 * MIB) as engine:
@@ -142,7 +139,6 @@ def test_a_model_that_rejects_padding_is_measured_without():
     assert_close(found, gradients(model))
 
 
-@pytest.mark.skipif(IS_OLDEST, reason="on torch 2.8 a weight's gradient is not accumulated in place")
 def test_a_large_embedding_does_not_make_the_microbatches_smaller(peak):
     counts = []
     for rows in (200, 20_000):

@@ -9,7 +9,6 @@ from torch.nn import functional as F
 import wavelet
 from tests.engine.runner.inside.test_same_gradient import in_batch
 from tests.support.texts import Text, assert_plain, next_token, texts
-from tests.support.torch_versions import TICK_TOCK
 from wavelet.batch.padding import with_padding
 from wavelet.engine.runner.budget.recompute import recomputable
 
@@ -104,7 +103,7 @@ def test_one_time_setup_does_not_keep_the_first_batch_whole():
     for model, function in ((language_model("Llama"), loss), (SetUp(lambda _: torch.linspace(1, 2, 23)), next_token)):
         with wavelet.Wavelet(model, None, function, budget="4MiB") as engine:
             assert_plain(engine, model, function, texts(0, 48, longest=40), path={"split skipping", "split trimmed"})
-        assert engine.schedule.name == TICK_TOCK
+        assert engine.schedule.name == "tick-tock"
 
 
 def test_measurements_find_masks_under_any_name():

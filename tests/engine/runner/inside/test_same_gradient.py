@@ -15,7 +15,6 @@ from tests.engine.runner.budget.test_choices import MIB, peak  # noqa: F401
 from tests.support.logs import Log
 from tests.support.models import assert_same
 from tests.support.texts import Text, assert_close, assert_plain, gradients, next_token, pooled, texts
-from tests.support.torch_versions import IS_OLDEST
 from wavelet.engine.runner.inside import passes
 
 
@@ -104,7 +103,7 @@ def test_the_gradient_is_the_whole_batchs_within_the_budget(case, options, peak)
     assert peak() <= budget + 3 * sum(each.nbytes for each in model.parameters())
     assert engine.schedule.name == "inside modules"
     assert inside(engine) == modules
-    assert engine.schedule.waves == (1 if "waves" in options or case == "checkpointed" or IS_OLDEST else 2)
+    assert engine.schedule.waves == (1 if "waves" in options or case == "checkpointed" else 2)
     for batch in batches:
         (wanted := loss(plain, batch)).backward()
     assert found == pytest.approx(wanted.item(), rel=1e-5)

@@ -144,7 +144,7 @@ def test_a_resumed_run_has_the_same_bits():
         engine.load_state_dict(state)
         engine.step_many(UPDATES[2])
         assert engine.schedule.batches == 4
-    assert all(map(torch.equal, model.state_dict().values(), resumed.state_dict().values()))
+    assert all(map(torch.equal, model.state_dict().values(), resumed.state_dict().values(), strict=True))
 
 
 def test_batches_of_another_kind_overlap_too():
@@ -185,7 +185,7 @@ def test_an_asynchronous_rule_takes_the_batches_in_turn():
         with wavelet.Wavelet(model, torch.optim.SGD(model.parameters(), 0.1), classify, update="neighbour") as engine:
             steps = engine.step_many(UPDATES[0]) if model is models[0] else list(map(engine.step, UPDATES[0]))
         assert [step.number for step in steps] == [0, 1, 2, 3]
-    assert all(map(torch.equal, *(model.parameters() for model in models)))
+    assert all(map(torch.equal, *(model.parameters() for model in models), strict=True))
 
 
 def test_mistakes_in_the_call():

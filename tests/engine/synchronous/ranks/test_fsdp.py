@@ -12,7 +12,6 @@ import wavelet
 from tests.exchange.ranks import run, run_all
 from tests.support.models import assert_same
 from tests.support.texts import Text, assert_close, joined, next_token, schedule_as_large, texts
-from tests.support.torch_versions import needs_second_wave
 
 pytestmark = pytest.mark.distributed
 STEPS = 4
@@ -57,7 +56,6 @@ def train(rank, size, how):
     return [each.full_tensor().detach() for each in model.parameters()], engine.schedule.trimmed, traffic
 
 
-@needs_second_wave
 def test_ranks_train_as_one_process_and_weights_travel_once():
     """There are three groups of weights. A whole batch gathers the two layers again for its backward."""
     once = True, [3, 3]

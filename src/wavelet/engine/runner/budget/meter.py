@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
@@ -46,7 +46,6 @@ from wavelet.waves.memory.recorders import NODE_BYTES, BlockBytes, BytesRecorder
 from wavelet.waves.progress_events import Watcher
 from wavelet.waves.turns import Turns
 
-_Result = TypeVar("_Result")
 _RETIMING_FACTOR = 3
 """A microbatch this many times larger is timed again, since a small microbatch's time is mostly overhead."""
 _IN_MODULE = "module"
@@ -225,7 +224,7 @@ def _bytes_in(batch: Any) -> int:
     return sum(map(bytes_of, tensors_in(batch)))
 
 
-def _padded_if_possible(step: MeasuredStep, measure: Callable[[MeasuredStep], _Result]) -> _Result:
+def _padded_if_possible[Result](step: MeasuredStep, measure: Callable[[MeasuredStep], Result]) -> Result:
     """Measure a step with some padding in its batch, or without if the model rejects that.
 
     Without padding, attention skips its mask and takes less memory, so the result would not bound padded batches.

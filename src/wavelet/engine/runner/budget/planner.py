@@ -20,7 +20,7 @@ import traceback
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from torch.optim import Optimizer
 
@@ -55,8 +55,6 @@ from wavelet.tape.forward import Switches
 from wavelet.waves.memory.footprint import Footprint, elements
 from wavelet.waves.memory.gates import NewPath
 from wavelet.waves.memory.plan import BudgetError
-
-_Result = TypeVar("_Result")
 
 _BYTES_PER_SAVED_BYTE = 2
 """A sample's memory in the check as a multiple of its activations, which allows for the backward's temporaries."""
@@ -103,7 +101,7 @@ class BudgetPlanner:
         if self._given_plan is not None:
             self._given_plan.check_exchange(exchange.resting_bytes())
 
-    def run(self, context: BatchContext, peers: Peers, run: Callable[[BatchChoice], _Result]) -> _Result:
+    def run[Result](self, context: BatchContext, peers: Peers, run: Callable[[BatchChoice], Result]) -> Result:
         """Plan a batch, and pass the plan to ``run``.
 
         A forward that does what no measurement has done would break the budget. It is stopped and counts as a

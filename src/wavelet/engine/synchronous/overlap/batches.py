@@ -77,7 +77,7 @@ class OverlappedBatches(Work):
             with self._streams.forward(index):
                 try:
                     return self._forward(index, turns, guard)
-                except (NoProgressError, Stopped):
+                except NoProgressError, Stopped:
                     raise
                 except BaseException as error:  # also Ctrl-C, so that the backward of the batch before can end
                     self.failure = error
