@@ -45,7 +45,7 @@ def test_a_plan_prints_the_same_words_without_rich(recordings, monkeypatch):
 
 
 def test_one_wave_runs_where_torch_hides_saved_tensor_hooks(monkeypatch, fresh_self_tests):
-    monkeypatch.setattr("wavelet._utils._torch.autograd.SHOWS_SAVED_HOOKS", False)
+    monkeypatch.delattr(torch._C._autograd.SavedTensor, "unpack_hook")
     monkeypatch.setattr("wavelet.batch.cost.MIN_WORK", 0)
     made, plain = job.job(), job.job()
     job.loss(plain.model.eval(), plain.loader[0]).backward()

@@ -220,8 +220,9 @@ def test_the_profiler_sees_every_block(run):
 def test_forks_while_threads_allocate(run):
     """A child must not inherit the arena's mutex from a thread that it has not."""
     check(run("""
-        import os, signal, threading, torch
+        import os, signal, threading, torch, warnings
         from wavelet.devices import allocator
+        warnings.filterwarnings("ignore", "This process .* is multi-threaded")  # on purpose
         allocator.install_pool()
         stop = threading.Event()
 

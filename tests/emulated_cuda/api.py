@@ -54,7 +54,6 @@ def replace():
     torch.UntypedStorage.clone = _clone
     only_stream = torch.Stream(stream_id=0, device_index=0, device_type=1)  # the type is CUDA
     torch.Tensor.record_stream = lambda tensor, _: torch._C.TensorBase.record_stream(tensor, only_stream)
-    torch.distributed.Logger.set_runtime_stats_and_log = lambda _: None  # DDP's timer for CUDA needs a driver
     answers = {
         **dict.fromkeys(("_lazy_init", "set_device", "empty_cache")),
         **dict.fromkeys(("is_available", "is_initialized"), True),

@@ -1,8 +1,9 @@
-// What torch needs in C++ to accept a CUDA device: an allocator, a device guard and the hooks.
+// What torch needs in C++ to accept a CUDA device: an allocator, a device guard, the hooks and DDP's timer.
 #include <ATen/detail/CUDAHooksInterface.h>
 #include <c10/core/CPUAllocator.h>
 #include <c10/core/TensorImpl.h>
 #include <c10/core/impl/DeviceGuardImplInterface.h>
+#include <torch/csrc/distributed/c10d/reducer_timer.hpp>
 
 #include <mutex>
 
@@ -66,6 +67,10 @@ struct Present final : at::CUDAHooksInterface {
   c10::Allocator* getPinnedMemoryAllocator() const override { return c10::GetDefaultCPUAllocator(); }
 };
 
+struct HostTimer final : c10d::Timer {
+  std::optional<int64_t> measureDifference(Event, Event) override { return std::nullopt; }
+};
+
 Allocator* const allocator = new Allocator;
 
 }  // namespace
@@ -75,6 +80,8 @@ extern "C" {
 void install() {
   c10::SetAllocator(c10::kCUDA, allocator);
   c10::impl::DeviceGuardImplRegistrar(c10::kCUDA, new OneStream);
+  c10d::TimerRegistry()->Register(
+      c10::kCUDA, [](c10::Device) { return std::make_unique<HostTimer>(); }, c10::REGISTRY_PREFERRED);
   // Torch has chosen its hooks by now, and keeps a pointer to them.
   static_assert(sizeof(Present) == sizeof(at::CUDAHooksInterface));
   new (const_cast<at::CUDAHooksInterface*>(&at::detail::getCUDAHooks())) Present;

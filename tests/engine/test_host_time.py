@@ -24,7 +24,3 @@ def test_a_step_that_skips_makes_few_python_calls(name, for_each_operator, large
     operators = host_time.count_operators(lambda: host_time.loss_of(model, batch))
     assert calls["named_modules"] < len(list(model.modules()))
     assert calls.total() < for_each_operator * operators, (calls.total() / operators, calls.most_common(10))
-
-
-def test_only_the_time_beside_the_hosts_is_shared_among_more_cores():
-    assert host_time.on_more_cores(step=1300, host=20, measured_cores=2, cores=16) == 180

@@ -31,6 +31,14 @@ def is_main_thread() -> bool:
     return threading.current_thread() is threading.main_thread()
 
 
+def living_threads() -> list[threading.Thread]:
+    """Return the threads as `threading.enumerate` does, but without its lock.
+
+    In Python 3.14, Ctrl-C can leave the lock of any `with` held. After that, no thread could start or end.
+    """
+    return list(vars(threading)["_active"].values())
+
+
 class WaitingHandlers:
     """The handlers whose signals have arrived, in that order."""
 

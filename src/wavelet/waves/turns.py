@@ -10,6 +10,8 @@ import traceback
 from collections.abc import Callable
 from contextlib import suppress
 
+from wavelet._utils.interrupts import living_threads
+
 
 class NoProgressError(RuntimeError):
     """No thread has made progress for ``timeout`` seconds. The message holds the stacks of all threads."""
@@ -122,7 +124,7 @@ class Turns:
             raise
 
     def _free_lock(self) -> None:
-        """Release the lock if Ctrl-C has left it held, which can happen in any `with`."""
+        """Release the lock if Ctrl-C has left it held, which can happen in any `with` of Python 3.14."""
         with suppress(RuntimeError):
             while True:
                 self._lock.release()
@@ -134,7 +136,7 @@ class Turns:
 
 def stacks_of_all_threads() -> str:
     """The stack of every Python thread, as text."""
-    names = {thread.ident: thread.name for thread in threading.enumerate()}
+    names = {thread.ident: thread.name for thread in living_threads()}
     parts = [
         f"Thread {names.get(ident, ident)}:\n{''.join(traceback.format_stack(frame))}"
         for ident, frame in sys._current_frames().items()

@@ -275,7 +275,7 @@ def test_ctrl_c_around_any_lock():
 
 
 def test_closing_works_after_ctrl_c_has_left_the_lock_held():
-    """As it can in any `with`."""
+    """As it can in any `with` of Python 3.14."""
     _, _, engine = make(timeout=2)
     engine.step(batches(1)[0])
     engine.runtime._turns._lock.acquire()

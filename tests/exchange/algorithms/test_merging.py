@@ -139,6 +139,7 @@ def test_private_gradients_are_clipped_as_a_whole_and_have_as_much_noise():
 @pytest.mark.parametrize(("noise", "passes"), [(2, 1), (8, 10), (20, 40)])
 def test_epsilon_bounds_that_of_the_gaussian_mechanism(noise, passes):
     """Balle, Wang, "Improving the Gaussian Mechanism for Differential Privacy", ICML 2018, theorem 8."""
+    pytest.importorskip("dp_accounting")  # which Python 3.15 does not get yet
     epsilon = PrivateGossip(1, max_norm=3.0, noise=noise).epsilon(passes, delta=1e-5)
     mu = 2 * passes**0.5 / noise
 

@@ -31,7 +31,7 @@ def test_labels_that_are_no_words_need_not_repeat(remedies):
 
 def test_a_title_does_not_hide_the_labels_of_a_short_file(read):
     with pytest.raises(ValueError, match="'keep' in line 2"):
-        read("\n".join(["Trees", *map("{} {}.".format, ["keep", "fell"] * 3, REPEATED, strict=True)]), "txt")
+        read("\n".join(["Trees", *map("{} {}.".format, ["keep", "fell"] * 3, REPEATED[:6], strict=True)]), "txt")
 
 
 @pytest.mark.parametrize(

@@ -125,7 +125,7 @@ def has_hooks(node: Any) -> bool:
     for name in _saved_names(type(node)):  # type: ignore[arg-type]
         saved = getattr(node, name)
         for tensor in saved if isinstance(saved, tuple) else (saved,):
-            if tensor is not None and tensor.unpack_hook is not None:
+            if tensor is not None and getattr(tensor, "unpack_hook", True) is not None:
                 return True
     return False
 

@@ -26,6 +26,7 @@ import torch
 from torch import Tensor
 
 from wavelet._utils._torch.patches import NoticingPatch
+from wavelet._utils.interrupts import living_threads
 
 
 class GlobalGenerator(enum.Enum):
@@ -63,7 +64,7 @@ _used_by_training: set[GlobalGenerator] = set()
 def noticing_other_threads() -> Iterator[None]:
     """Surround work that may rewind the generators. A process without threads of the user's is not patched."""
     current = threading.current_thread()
-    if all(thread is current or thread.name.startswith(_OWN_THREADS) for thread in threading.enumerate()):
+    if all(thread is current or thread.name.startswith(_OWN_THREADS) for thread in living_threads()):
         yield
         return
     with _PATCH.reporting_to(_used_by_training.add):

@@ -39,11 +39,6 @@ def parameter_table(module: nn.Module) -> dict[str, nn.Parameter | None]:
     return module._parameters
 
 
-def own_parameter(module: nn.Module, name: str) -> nn.Parameter | None:
-    """Return the module's own parameter of this name, or None. The table of a TorchScript module has no ``get``."""
-    return module._parameters[name] if name in module._parameters else None  # noqa: SIM401
-
-
 def child_table(module: nn.Module) -> dict[str, nn.Module | None]:
     """Return the dict that holds the module's children."""
     return module._modules

@@ -130,13 +130,6 @@ def schema_of(operator: Any) -> Any:
     return operator._schema
 
 
-def dispatch_modes() -> list[TorchDispatchMode]:
-    """Return the dispatch modes that this thread has entered."""
-    from torch.utils._python_dispatch import _get_current_dispatch_mode_stack
-
-    return _get_current_dispatch_mode_stack()
-
-
 def is_operator(func: Any) -> bool:
     """Return whether a function is one of ``torch.ops``, with or without the name of an overload."""
     return isinstance(func, (OpOverload, OpOverloadPacket))

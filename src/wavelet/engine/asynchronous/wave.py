@@ -12,6 +12,7 @@ from typing import Any
 
 from torch import Tensor
 
+from wavelet._utils.interrupts import living_threads
 from wavelet.devices import Device, HostValue
 from wavelet.engine.asynchronous.ordering import OrderedTurns
 from wavelet.engine.asynchronous.recompute import guard_recomputation, note_recomputation, offer_between_blocks
@@ -258,7 +259,7 @@ class WaveGroup:
 
     def take_over(self) -> bool:
         """Make this thread the one that submits batches. Return False if another such thread is still alive."""
-        if self.turns.caller in {thread.ident for thread in threading.enumerate()} - {threading.get_ident()}:
+        if self.turns.caller in {thread.ident for thread in living_threads()} - {threading.get_ident()}:
             return False
         self.turns.caller = threading.get_ident()
         return True

@@ -12,8 +12,8 @@ from functools import cache
 from typing import Any
 
 _WRITING_METHODS = (
-    *("__setitem__", "__delitem__", "__iadd__", "__imul__", "__ior__", "append", "clear", "extend", "insert"),
-    *("move_to_end", "pop", "popitem", "remove", "reverse", "setdefault", "sort", "update"),
+    *("__setitem__", "__delitem__", "__iadd__", "__imul__", "__ior__", "__missing__", "append", "clear", "extend"),
+    *("insert", "move_to_end", "pop", "popitem", "remove", "reverse", "setdefault", "sort", "update"),
 )
 
 

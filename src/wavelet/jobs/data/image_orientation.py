@@ -39,7 +39,7 @@ def decode_upright(image: Image) -> Image:
 
     if image.format == "TIFF":  # Pillow turns it while it loads, and then goes through the other metadata too.
         if not isinstance(image.info.get("xmp"), bytes):
-            image.info.pop("xmp", None)
+            image.info["xmp"] = b""
         exif = image.getexif()
         for tag in set(exif) - {_ORIENTATION_TAG}:
             del exif[tag]

@@ -66,11 +66,6 @@ def measure_host_time(name: str, rounds: int) -> HostTime:
     return HostTime(name, operators, Spread.of(plain), Spread.of(skipping), ratio, schedule)
 
 
-def on_more_cores(step: float, host: float, measured_cores: int, cores: int) -> float:
-    """Predict a measured step's time on ``cores`` cores, if all but its ``host`` time scaled perfectly."""
-    return host + max(0.0, step - host) * measured_cores / cores
-
-
 def count_operators(forward: Callable[[], object]) -> int:
     """Return how many operators a forward calls, views included."""
     with _Counting() as counting:  # type: ignore[no-untyped-call]
