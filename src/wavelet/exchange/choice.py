@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import inspect
+from annotationlib import Format, get_annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -72,7 +72,7 @@ class Choice:
 
     def __new__(cls, *_arguments: Any, **_named: Any) -> Any:
         own = vars(cls)
-        if "__dataclass_fields__" not in own and (inspect.get_annotations(cls) or "__init__" in own):
+        if "__dataclass_fields__" not in own and (get_annotations(cls, format=Format.FORWARDREF) or "__init__" in own):
             raise ValueError(
                 f"{cls.__name__} has settings of its own: write @dataclass(frozen=True, eq=False) above the class, so "
                 "that all ranks can be checked to have the same."

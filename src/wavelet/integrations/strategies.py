@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import warnings
 from abc import ABC
 from collections.abc import Callable, Mapping
@@ -17,6 +16,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from wavelet._utils.attributes import replaced_attributes
+from wavelet._utils.signatures import signature_of
 from wavelet.engine import Wavelet
 from wavelet.engine.common.step import FinishedStep, Step
 from wavelet.integrations.asynchronous.lightning import AsynchronousLightningSteps
@@ -199,7 +199,7 @@ class _Mixin(Strategy):
     def _obstacle(self) -> str:
         if not self.lightning_module.automatic_optimization:
             return "manual optimization"
-        if "dataloader_iter" in inspect.signature(self.lightning_module.training_step).parameters:
+        if "dataloader_iter" in signature_of(self.lightning_module.training_step).parameters:
             return "a training_step that takes dataloader_iter"
         if next(self.lightning_module.parameters(), None) is None:
             return "a module that has no parameters"
@@ -312,7 +312,7 @@ class DDPMixin(_Mixin):
     def _is_strategys(self, name: str, value: Any) -> bool:
         if name == "timeout":
             return value is None or isinstance(value, timedelta)
-        return name in DDP_DEFAULTS or name in inspect.signature(super(_Mixin, self).__init__).parameters
+        return name in DDP_DEFAULTS or name in signature_of(super(_Mixin, self).__init__).parameters
 
     def _obstacle(self) -> str:
         has_hook = self._ddp_comm_hook is not None or self._ddp_comm_state is not None

@@ -6,7 +6,6 @@ such as ``minilm``, is a preset that fine-tunes a pretrained model.
 
 from __future__ import annotations
 
-import inspect
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -19,6 +18,7 @@ from types import ModuleType
 from typing import Any, cast
 
 from wavelet._utils.phases import Phase, in_phase
+from wavelet._utils.signatures import signature_of
 from wavelet._utils.text.warnings import TrainingWarning, warn
 from wavelet.jobs.catalogue import JOBS, is_named_job, names
 from wavelet.jobs.errors import JobFileError
@@ -157,7 +157,7 @@ def _blaming(path: Path) -> Iterator[None]:
 
 
 def _arguments(function: Callable[..., Any], what: str, seed: int, batch_size: int | None) -> dict[str, int]:
-    signature = inspect.signature(function)
+    signature = signature_of(function)
     parameters = signature.parameters.values()
     takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)
     arguments = {"seed": seed} if takes_any or "seed" in signature.parameters else {}

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import dataclasses
 import enum
-import inspect
 from collections.abc import Iterator, Mapping
 from functools import lru_cache
 from itertools import chain, islice, repeat
@@ -19,6 +18,7 @@ from torch import Tensor, nn
 
 from wavelet._utils._torch import processor
 from wavelet._utils._torch.processor import HALVES
+from wavelet._utils.signatures import signature_of
 from wavelet.batch import cost
 from wavelet.devices.products.row_counts import FINE
 from wavelet.tape.forward import ModelState
@@ -130,7 +130,7 @@ def _is_dataclass_instance(value: Any) -> bool:
 @lru_cache(maxsize=1024)  # more than any program has classes of modules, and yet a bound for those made at run time
 def _parameter_names(kind: Any) -> tuple[str, ...]:
     try:
-        parameters = list(inspect.signature(kind.forward).parameters.values())[1:]
+        parameters = list(signature_of(kind.forward).parameters.values())[1:]
     except TypeError, ValueError, AttributeError:  # as for a scripted module
         return ()
     return tuple(parameter.name for parameter in parameters if parameter.kind <= parameter.POSITIONAL_OR_KEYWORD)

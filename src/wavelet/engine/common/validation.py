@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from wavelet._utils._torch.modules import Loss
+from wavelet._utils.signatures import signature_of
 from wavelet._utils.text.warnings import TrainingWarning, warn
 from wavelet.devices import move
 from wavelet.engine.optimizers import UpdateSettings, members, rule_named
@@ -179,7 +180,7 @@ def check_scheduler(scheduler: Any, num_steps: int | None) -> None:
 
 def needs_closure(optimizer: Optimizer) -> bool:
     """Whether the optimizer's step requires a closure that evaluates the model again, as with LBFGS."""
-    closure = inspect.signature(getattr(type(optimizer), "step", optimizer.step)).parameters.get("closure")
+    closure = signature_of(getattr(type(optimizer), "step", optimizer.step)).parameters.get("closure")
     return closure is not None and closure.default is inspect.Parameter.empty
 
 
