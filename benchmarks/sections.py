@@ -6,8 +6,6 @@ A name selects that section and all that begin with it and a hyphen. Without DAT
 A section has finished when its output is in build/bench/NAME.log.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

@@ -8,8 +8,6 @@ An installation for this machine succeeds even if its kernels cannot be built. I
 only the kernel for AMX cannot be built, the wheel has all the others.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """An mkdocs hook that adds the README, examples and benchmark pages to the site, so links work there and in a clone."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """How Wavelet compares with the loop as written and with the fastest other system, steadily and over a whole run."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import statistics

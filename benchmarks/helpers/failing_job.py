@@ -4,8 +4,6 @@
 ``batch``, counted in this process, unless the file ``marker`` is there; it is written just before.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time

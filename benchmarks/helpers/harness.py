@@ -3,8 +3,6 @@
 A function's arguments and its return value go through JSON. It may call `launch.pause` to take turns.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import inspect
 import json

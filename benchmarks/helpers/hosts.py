@@ -3,8 +3,6 @@
 python benchmarks/helpers/hosts.py --hosts 2 --rate 500mbit -- -m wavelet train char-gpt
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Convolutional networks and a vision transformer, and real images for them that need no download."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from functools import partial

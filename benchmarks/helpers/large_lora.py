@@ -1,7 +1,5 @@
 """LoRA at half a billion parameters. The model has the sizes of Qwen2.5-0.5B and random weights."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

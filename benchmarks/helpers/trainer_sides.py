@@ -1,7 +1,5 @@
 """Lets the sides of a comparison between trainers take turns, each in its own process."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import tempfile

@@ -1,7 +1,5 @@
 """The jobs, the DDP baselines and the clock that the benchmarks on two ranks share."""
 
-from __future__ import annotations
-
 import copy
 import gc
 import time

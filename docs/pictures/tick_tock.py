@@ -6,8 +6,6 @@ DATA is a folder with banking77-train.csv. Both engines run the same batch as fo
 picture shows the round in which the ratio of their times is the median.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 python docs/pictures/two_hosts.py [RESULTS] [--png FILE]
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

@@ -6,8 +6,6 @@ The schedule follows the engine's own rules on a device that has room for both w
 batch order; a batch's forward starts when its wave has done with the batch before. Nothing in it is measured.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 python docs/pictures/valley.py
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -7,8 +7,6 @@
 Nothing in it is measured.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -1,7 +1,5 @@
 """Helpers for trying Wavelet on models that are too small to gain from it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

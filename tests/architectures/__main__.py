@@ -12,8 +12,6 @@ The exit status is 1 if a run crashes, or if a gradient differs by more than 5e-
 network, so a larger difference is excused if there is none in float64, and every kernel passes an audit in float32.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import os

@@ -1,7 +1,5 @@
 """Padded batches of random texts, images and sounds for each task."""
 
-from __future__ import annotations
-
 import inspect
 from typing import Any
 

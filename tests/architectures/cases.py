@@ -1,7 +1,5 @@
 """Finds a task, a size and a kind of input with which the plain loop trains an architecture."""
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Runs one architecture's batches with Wavelet, and compares them with the plain loop."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The loss, the plain loop's results, and the distance between two results."""
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Most sizes here follow from the shrunk width of 64 and its heads of 16.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any

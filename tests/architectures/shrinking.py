@@ -1,7 +1,5 @@
 """Shrinks an architecture's default configuration to about two layers of width 64, and builds it."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import re

@@ -1,7 +1,5 @@
 """The architectures of the installed transformers, and the tasks that each has a head for."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from transformers.models.auto import modeling_auto

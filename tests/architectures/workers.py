@@ -1,7 +1,5 @@
 """Runs each architecture in a forked process with a time limit, several at a time."""
 
-from __future__ import annotations
-
 import multiprocessing
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """Runs a job under torchrun, which restarts it after a failure, and compares final weights bit for bit."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

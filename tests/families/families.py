@@ -1,7 +1,5 @@
 """Small models of the families that people train, with random weights, as their users make them."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field

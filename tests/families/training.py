@@ -1,7 +1,5 @@
 """Trains a family with the engine, and compares its gradient, its bits and its memory with what they should be."""
 
-from __future__ import annotations
-
 import math
 import random
 import time

@@ -1,7 +1,5 @@
 """Measures with memray the most memory that an engine holds."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Callable, Iterable
 from pathlib import Path

@@ -9,8 +9,6 @@ whose gradients are compared. The engine's checks and measurements count in its 
 since later batches reuse them.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

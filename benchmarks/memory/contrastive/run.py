@@ -7,8 +7,6 @@ SentenceTransformerTrainer. Wavelet gets the ordinary loss and a budget. The sys
 process and take turns; their first step, with Wavelet's checks and measurements, is reported separately.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import random

@@ -6,8 +6,6 @@ Each rank has its own host and no launcher, which would end the other rank itsel
 of 60 seconds, which the cases stop and cut have to wait for.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

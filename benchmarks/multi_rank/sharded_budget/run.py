@@ -8,8 +8,6 @@ Pipelines have the blocks on one rank and the head, which is about as much work,
 gradients of the tied embedding. A first backward without dropout compares Wavelet's gradient with that of FSDP2 alone.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json

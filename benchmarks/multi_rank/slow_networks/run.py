@@ -11,8 +11,6 @@ The strategies also skip padding, so the case all-reduce shows how much of their
 CELGC and SSDSGD need plain SGD, so compare their loss with that of ddp-sgd. All other cases use fused AdamW.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import itertools

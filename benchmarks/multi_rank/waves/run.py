@@ -6,8 +6,6 @@ Each round first times ``wavelet run`` over an unlimited link, since the speed o
 the link so that the whole gradient takes as long as that step. Without DATA it prints the stored results.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -6,8 +6,6 @@ DATA holds the data files of the text jobs. Without it, the script prints the st
 optimized one take turns step by step in one process, on the same batches.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 import itertools

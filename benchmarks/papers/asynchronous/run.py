@@ -3,8 +3,6 @@
 python benchmarks/papers/asynchronous/run.py FOLDER
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -1,7 +1,5 @@
 """Compares the rule ``neighbour`` with accumulating two batches, over one epoch of Banking77."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from statistics import fmean
 from typing import Any

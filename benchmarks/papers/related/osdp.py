@@ -1,7 +1,5 @@
 """Compares the plans of `plan_sharding` with plain FSDP2 on two simulated hosts: bytes, peak memory and time."""
 
-from __future__ import annotations
-
 import gc
 import sys
 import tempfile

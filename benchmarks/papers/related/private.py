@@ -1,7 +1,5 @@
 """Trains a classifier that is small enough to learn under PrivateGossip, at several levels of privacy."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

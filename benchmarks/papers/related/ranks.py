@@ -1,7 +1,5 @@
 """Trains a linear classifier on four ranks of one machine, with DDP or with a strategy."""
 
-from __future__ import annotations
-
 import gc
 import json
 import os

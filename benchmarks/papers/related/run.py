@@ -7,8 +7,6 @@ Each case replaces only its own entry of the results. The cases gossip, biased a
 needs Linux and root for its simulated hosts.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from pathlib import Path

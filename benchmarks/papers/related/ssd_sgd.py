@@ -1,7 +1,5 @@
 """Counts the bytes that SSD-SGD sends in one epoch, beside DDP and local SGD."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Times gossip and Biased Local SGD for one epoch on ranks of unequal speeds, which sleep in every step."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reads Banking77, and turns its texts into tokens or into vectors."""
 
-from __future__ import annotations
-
 import csv
 from functools import cache
 from pathlib import Path

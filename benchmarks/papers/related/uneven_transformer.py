@@ -1,7 +1,5 @@
 """A small transformer with random weights, whose blocks differ in size, so that a sharding plan has a choice."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F

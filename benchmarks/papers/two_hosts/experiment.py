@@ -1,7 +1,5 @@
 """Measures one model, on one of the two ranks."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Sequence
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """Changes the rate of the link between two simulated hosts while their ranks run."""
 
-from __future__ import annotations
-
 import torch.distributed as dist
 
 from wavelet.tools.bench.hosts import INTERFACE, ip, tc

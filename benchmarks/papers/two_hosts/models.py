@@ -1,7 +1,5 @@
 """The models of the experiment, with their optimizers and each rank's batches."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import torch

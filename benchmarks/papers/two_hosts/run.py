@@ -6,8 +6,6 @@
 Without FOLDER it prints the stored results. A model that is run again replaces its entry in the JSON file.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

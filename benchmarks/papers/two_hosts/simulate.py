@@ -6,8 +6,6 @@ Its inputs are the steps without an exchange, and bare all-reduces on each link.
 predicts. Each rank draws its batches' times from the measured ones, so more ranks wait longer for the slowest.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Sequence

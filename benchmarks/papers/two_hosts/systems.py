@@ -1,7 +1,5 @@
 """What this benchmark adds to the systems of the waves' demo: variants of DDP, timed turns, and groups."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import nullcontext
 from typing import Any

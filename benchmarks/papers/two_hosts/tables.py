@@ -1,7 +1,5 @@
 """Prints stored results as Markdown. A figure is the median and the range over the rounds."""
 
-from __future__ import annotations
-
 from statistics import geometric_mean, median
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Records when a rank computes, sends and updates, by wrapping the functions that do so."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor

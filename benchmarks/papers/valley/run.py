@@ -6,8 +6,6 @@ DATA is a folder with gsm8k-test.jsonl. The model is SmolLM2-135M with LoRA, who
 in plain view. Skipping and the kernels are off. The median of three rounds is stored, for docs/pictures/valley.py.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

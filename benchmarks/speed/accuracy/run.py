@@ -7,8 +7,6 @@ same weights and see the same batches. Beside the plain loop and Wavelet, each j
 change that is known to be harmless. The text job takes about two hours on one thread.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import math

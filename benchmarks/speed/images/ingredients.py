@@ -6,8 +6,6 @@ One engine trains on one batch, and does without each kernel in turn. Memory is 
 beyond the weights and the optimizer's state.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Callable

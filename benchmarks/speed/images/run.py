@@ -9,8 +9,6 @@ compilation, and is no round. All peers have the pool allocator, fused SGD and t
 On a processor with units for bfloat16, the systems then take turns again under bf16 autocast, for a second table.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from dataclasses import replace

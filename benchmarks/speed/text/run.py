@@ -10,8 +10,6 @@ loss of the whole batch. The compiled peer also sorts or flattens, whichever is 
 On a processor with units for bfloat16, all systems then take turns again under bf16 autocast, for a second table.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import os

@@ -7,8 +7,6 @@ so it has the imports, the loading, whatever the first batch costs more than the
 script prints the stored results.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import os

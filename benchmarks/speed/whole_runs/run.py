@@ -6,8 +6,6 @@ The scripts in scripts/ know nothing of Wavelet. Each takes about five minutes w
 for bfloat16, both launchers also run each script with ``--bf16``, for a second table.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

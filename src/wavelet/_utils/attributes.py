@@ -1,7 +1,5 @@
 """Temporarily replaces an object's attributes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Private parts of Lightning Fabric, whose modules may insist on ``fabric.backward``. Fabric is not imported."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from typing import Any

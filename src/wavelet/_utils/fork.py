@@ -1,7 +1,5 @@
 """Lets an engine's background work finish before the process forks, as it does for a data loader's workers."""
 
-from __future__ import annotations
-
 import os
 import weakref
 from typing import Protocol

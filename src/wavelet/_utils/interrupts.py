@@ -1,7 +1,5 @@
 """Keeps signal handlers, which Python runs between any two instructions, away from work that is half done."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

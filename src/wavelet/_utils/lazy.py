@@ -1,7 +1,5 @@
 """Lets a package import its names when they are first used, so that the command line can start without torch."""
 
-from __future__ import annotations
-
 import importlib
 import importlib.util
 import sys

@@ -1,7 +1,5 @@
 """Names the slow phases other than training, so that a program can say what it is waiting for."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager

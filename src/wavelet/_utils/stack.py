@@ -5,8 +5,6 @@ layers of a model happen to run at the end of a chunk, each operator maps and un
 quarter of a step's host time, depending on nothing but the depth of the caller.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

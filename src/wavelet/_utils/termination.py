@@ -1,7 +1,5 @@
 """Lets ``finally`` blocks run after SIGTERM and SIGHUP, which by default end Python at once."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

@@ -3,8 +3,6 @@
 The speeds are constants of the processor's record, and no clock is read, so every run on it makes the same choices.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import torch

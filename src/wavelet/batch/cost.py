@@ -13,8 +13,6 @@ For example, samples of lengths 100, 90, 20 and 10 cost 400 tokens as one batch,
 With an overhead of 30 tokens for each microbatch, one wave takes 430, 300 and 340, so two groups are chosen.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Counts what a forward computes, for the cost models. No clock is read, so every run makes the same choices."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -12,8 +12,6 @@ one side, padded on the right, with the fills 0 and -100. The rows have the leng
 second row alone is trimmed to shape (1, 2).
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Presents a batch as a list of samples from which microbatches are selected, and walks over its tensors."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple

@@ -11,8 +11,6 @@ two samples or two fields of 8 samples. The ids have 8, so it holds fields. With
 batch would be refused.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple

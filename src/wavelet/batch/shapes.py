@@ -1,7 +1,5 @@
 """Describes the size of a batch by the shapes of its tensors, and compares such sizes."""
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any

@@ -4,8 +4,6 @@ The layout of a checkpoint folder belongs here. What an engine's own state conta
 Read `checkpoints.py` first.
 """
 
-from __future__ import annotations
-
 from wavelet.checkpoints.checkpoints import Checkpoints, Loaded
 from wavelet.checkpoints.ranks import CheckpointError
 

@@ -1,7 +1,5 @@
 """Defines `Checkpoints`, which saves, loads and prunes the checkpoints of a run in one folder."""
 
-from __future__ import annotations
-
 import os
 from concurrent.futures import Future, wait
 from functools import partial

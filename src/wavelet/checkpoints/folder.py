@@ -1,7 +1,5 @@
 """Manages the checkpoint folder: it names, validates and prunes checkpoints, and publishes them by renaming."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

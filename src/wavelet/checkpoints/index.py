@@ -1,7 +1,5 @@
 """Reads and writes a checkpoint's index of tensors, in the format of torch.distributed.checkpoint (DCP)."""
 
-from __future__ import annotations
-
 import io
 import os
 import pickle

@@ -5,8 +5,6 @@ elements, and then those elements. No code of the file is run: the only names th
 own.
 """
 
-from __future__ import annotations
-
 import io
 import pickle
 import sys

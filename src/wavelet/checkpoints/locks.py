@@ -1,7 +1,5 @@
 """Keeps a second process from saving checkpoints in a folder."""
 
-from __future__ import annotations
-
 import os
 import socket
 import weakref

@@ -1,7 +1,5 @@
 """Flattens nested state into named tensors and an outline of plain values, and rebuilds it from them."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Iterator, Mapping
 from types import NoneType

@@ -1,7 +1,5 @@
 """Coordinates the ranks that save a checkpoint together, so that a failure on one is raised on all."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any

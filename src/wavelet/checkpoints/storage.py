@@ -4,8 +4,6 @@ DCP can read these files. Its own writer is not used, because it spends so long 
 the GIL.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import io

@@ -4,8 +4,6 @@ The C++ kernels and their bindings belong here, in one folder for each family of
 the free memory. The `tape` decides when a forward uses such a kernel. Read `device.py` first.
 """
 
-from __future__ import annotations
-
 import torch
 
 from wavelet._utils._torch.processor import initialize_vector_math

@@ -6,8 +6,6 @@ blocks from 64 KiB on from one heap, best fit. It needs Linux and a C++ compiler
 engine is open; ``WAVELET_CPU_ALLOCATOR=pool`` keeps it for the whole process, and ``system`` turns it off.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import functools

@@ -1,7 +1,5 @@
 """Reads how much memory the process uses, and how much more is available to it."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -3,8 +3,6 @@
 `map_paths` alone defines which containers are searched for a batch's fields, and how they are rebuilt.
 """
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import itertools

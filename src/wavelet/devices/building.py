@@ -1,7 +1,5 @@
 """Loads Wavelet's C++ libraries on first use, from the package or the cache, and compiles those that are missing."""
 
-from __future__ import annotations
-
 import ctypes
 import platform
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -4,8 +4,6 @@ The caller's thread runs all forwards, and a wave's thread runs the backwards th
 index.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

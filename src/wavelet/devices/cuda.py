@@ -12,8 +12,6 @@ With separate streams, a tensor may be freed while another stream has yet to rea
 - `keep`: a wave reads its batch. That is held until an event shows that the GPU is done with it.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import warnings

@@ -1,8 +1,6 @@
 """Defines `Device`, the interface through which the engine uses the CPU or a GPU, and snapshots of random state."""
 
 # ruff: noqa: B027  (the empty methods are defaults)
-from __future__ import annotations
-
 import ctypes
 import random
 from abc import ABC, abstractmethod

@@ -3,8 +3,6 @@
 A mask here follows from one seed, which torch's generator gives, so it can be drawn later and is the same each time.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple

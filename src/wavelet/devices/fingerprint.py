@@ -1,7 +1,5 @@
 """Fingerprints of tensors' bytes, to find weights that were written; ``.data`` writes move no version counter."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Sequence
 

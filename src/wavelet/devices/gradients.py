@@ -1,7 +1,5 @@
 """Accumulates, averages, scales and checks lists of gradients, in which some may be missing."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import operator

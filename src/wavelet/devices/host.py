@@ -3,8 +3,6 @@
 A batch's integer fields are copied once, and what a step must verify is read once, after its backward.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

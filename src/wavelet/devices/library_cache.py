@@ -8,8 +8,6 @@
 On Windows, modes and owners say nothing. There both folders lie in the user's profile, to which others cannot write.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import stat

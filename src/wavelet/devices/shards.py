@@ -1,7 +1,5 @@
 """Converts between a DTensor and this rank's local shard of it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """The interface that orders the kernels of overlapping batches. `wavelet.devices.cuda.TwoStreams` is its GPU form."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any

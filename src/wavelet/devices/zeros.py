@@ -1,7 +1,5 @@
 """Large tensors of zeros of which few rows are ever written, such as the gradient of an embedding table."""
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import sys

@@ -1,7 +1,5 @@
 """Chooses the number of waves by timing and profiling runtimes on copies of the model."""
 
-from __future__ import annotations
-
 import copy
 import gc
 import itertools

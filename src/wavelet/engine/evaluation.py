@@ -1,7 +1,5 @@
 """Evaluates batches with skipping and the fast kernels, for the `Evaluator`, the trainers and the commands."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """The public class for evaluation and prediction."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Measures a step's memory and time (`wavelet.profile`) and the curvature of the loss, on copies of the model."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

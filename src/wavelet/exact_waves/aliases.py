@@ -4,8 +4,6 @@ Under DDP they show each new value of the weight, so they must wait for its upda
 storage but does not list them, so they are looked for among Python's objects, once for each new count.
 """
 
-from __future__ import annotations
-
 import gc
 from collections import defaultdict
 from collections.abc import Sequence

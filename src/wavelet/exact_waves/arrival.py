@@ -5,8 +5,6 @@ action from another rank, so the ranks may use their tensors at different points
 on which transfers have ended, so the results do not depend on timing.
 """
 
-from __future__ import annotations
-
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """What the exact waves have done so far, for the summary. This file does not import torch."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterator

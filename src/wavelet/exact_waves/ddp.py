@@ -1,7 +1,5 @@
 """Gives the waves to DDP wrappers as they run their forwards, without leaving anything in their attributes."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """DDP's communication hook for the waves. DDP keeps its buckets, its search for unused parameters and ``no_sync``."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import weakref

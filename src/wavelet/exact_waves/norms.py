@@ -4,8 +4,6 @@ Clipping must use the same bits on all ranks, or their weights would drift apart
 a gradient, perhaps to log it, measures it shard by shard as well.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack

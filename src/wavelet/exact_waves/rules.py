@@ -3,8 +3,6 @@
 A rule defers the very operator that the script has called. So a rank that has waited computes the same bits.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Divides an optimizer's step into one for each bucket, which is prepared now and made when the bucket has arrived."""
 
-from __future__ import annotations
-
 import copy
 import inspect
 import math

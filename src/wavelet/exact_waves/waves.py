@@ -7,8 +7,6 @@
 4. The next forward finishes each bucket at the first use of one of its weights, and any others before the backward.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, suppress

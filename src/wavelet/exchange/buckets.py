@@ -1,7 +1,5 @@
 """Packs gradients or weights into a few flat tensors, called buckets, so that they need few collectives."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Defines `Choice`, the base class of the engine's ``exchange`` argument, and validators for its settings."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from annotationlib import Format, get_annotations

@@ -4,8 +4,6 @@ Each rank offers the counts that may be right for its batch. Only a count that a
 rank's tokens are never weighed against another's samples.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Defines the error that is raised when ranks cannot synchronize."""
 
-from __future__ import annotations
-
 
 class ExchangeError(RuntimeError):
     """The ranks could not synchronize. The message names the rank that probably caused it, and its last activity.

@@ -4,8 +4,6 @@ The runtime calls an `Exchange` at each stage of an update, and the exchange cal
 `Setting` offers those calls as separate callbacks. `Alone` is the exchange of a rank that does not synchronize.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext

@@ -3,8 +3,6 @@
 The strategies and their transport are imported only once it is clear that this rank does not train alone.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Mapping, Sequence

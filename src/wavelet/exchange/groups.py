@@ -1,7 +1,5 @@
 """Creates process groups that only Wavelet uses, so that its collectives never mix with the user's."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Sequence

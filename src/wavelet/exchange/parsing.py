@@ -1,7 +1,5 @@
 """Reads an exchange from text such as ``LocalSGD(period=8)``. Nothing is evaluated."""
 
-from __future__ import annotations
-
 import ast
 import functools
 import inspect

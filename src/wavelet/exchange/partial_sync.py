@@ -6,8 +6,6 @@ gives each iteration some of the layers, so that their communication overlaps it
 once its gradient is ready; here it may be sent at once, as weights do not change before the update.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass

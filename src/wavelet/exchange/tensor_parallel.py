@@ -1,7 +1,5 @@
 """Detects tensor-parallel models, whose ranks hold different parts of one model and must not be averaged."""
 
-from __future__ import annotations
-
 import torch.distributed as dist
 from torch import nn
 

@@ -1,7 +1,5 @@
 """The integration with Accelerate: put ``with Waves(accelerator, model, optimizer):`` around your loop."""
 
-from __future__ import annotations
-
 import warnings
 from contextlib import ExitStack
 from functools import partial

@@ -1,7 +1,5 @@
 """Reproduces DDP's timeouts and buffer broadcasts where the engine replaces a training framework's DDP wrapper."""
 
-from __future__ import annotations
-
 import copy
 import inspect
 from collections.abc import Callable, Mapping

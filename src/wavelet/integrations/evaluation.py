@@ -1,7 +1,5 @@
 """Runs a trainer's evaluation steps with skipping and the fast kernels."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

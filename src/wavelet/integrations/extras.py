@@ -1,7 +1,5 @@
 """Names the extra to install when an integration's framework is missing."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

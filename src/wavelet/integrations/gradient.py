@@ -1,7 +1,5 @@
 """Computes gradients for a training framework with ``engine.backward``. The framework keeps the rest of its step."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from typing import Any, NamedTuple

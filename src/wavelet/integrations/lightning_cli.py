@@ -1,8 +1,7 @@
 """Shows the engine's options to ``LightningCLI``, which makes its flags from the signature of a strategy."""
 
-from __future__ import annotations
-
 import inspect
+from annotationlib import Format
 from collections.abc import Callable, Collection
 from inspect import Parameter
 from typing import Any, Literal, Union
@@ -20,7 +19,7 @@ _TYPES = {"bool": bool, "int": int, "str": str, "Literal['auto']": Literal["auto
 def declare_options(constructor: Callable[..., None], *, without: Collection[str]) -> None:
     """Name the engine's options in the signature of a constructor that ends in ``**options``."""
     declared = [Parameter(OPTION, Parameter.KEYWORD_ONLY, default=True, annotation=bool)]
-    for option in inspect.signature(Wavelet).parameters.values():
+    for option in inspect.signature(Wavelet, annotation_format=Format.STRING).parameters.values():
         alternatives = option.annotation.split(" | ")
         types = tuple(kind for text, kind in _TYPES.items() if text in alternatives)
         can_be_spelled = any(kind is not type(None) for kind in types)

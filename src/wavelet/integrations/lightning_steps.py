@@ -1,7 +1,5 @@
 """Runs Lightning's training step through the engine, under the synchronous update rule."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext

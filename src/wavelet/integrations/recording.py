@@ -4,8 +4,6 @@ In a check or a microbatch, the numbers and tensors in each postponed call becom
 merges. A whole batch makes its calls at once.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext

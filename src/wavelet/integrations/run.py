@@ -3,8 +3,6 @@
 The engine's state goes inside the optimizer's state dict, where the framework ignores it if it runs without Wavelet.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable
 from contextlib import ExitStack, suppress

@@ -1,7 +1,5 @@
 """Helpers for all integrations: checking options, naming obstacles, and starting and ending an engine."""
 
-from __future__ import annotations
-
 import inspect
 import warnings
 from collections.abc import Callable, Collection, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Runs the training step of the Hugging Face Trainer through the engine, under the synchronous update rule."""
 
-from __future__ import annotations
-
 import copy
 import sys
 from collections.abc import Callable, Iterator

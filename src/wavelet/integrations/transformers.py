@@ -1,7 +1,5 @@
 """The integration with transformers: use `WaveletTrainer` in place of ``Trainer``, or call `patch_trainers`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from datetime import timedelta

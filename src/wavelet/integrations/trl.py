@@ -3,8 +3,6 @@
 The merged metrics equal the whole batch's. TRL itself is not imported.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Provides a batch sampler that spreads samples of unequal cost evenly over the ranks."""
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Data loaders of the built-in jobs: random batches for training, and ordered batches for validation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import torch

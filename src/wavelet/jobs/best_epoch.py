@@ -1,7 +1,5 @@
 """Keeps a copy of the weights that have had the best validation so far."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -5,8 +5,6 @@ that fine-tunes a pretrained model. ``spec`` is the job as the user wrote it on 
 ``--data`` and the other fine-tuning options.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

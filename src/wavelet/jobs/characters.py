@@ -1,7 +1,5 @@
 """The built-in jobs char-lstm and char-gpt: character-level language models of Python's standard library."""
 
-from __future__ import annotations
-
 import math
 import sysconfig
 from functools import cache

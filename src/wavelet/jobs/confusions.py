@@ -3,8 +3,6 @@
 scikit-learn has these metrics, but importing it would add more than a second to each command.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 from statistics import fmean

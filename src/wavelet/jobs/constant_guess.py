@@ -1,7 +1,5 @@
 """Scores the guess that ignores the input. A model that does no better has learned nothing of use."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Sequence

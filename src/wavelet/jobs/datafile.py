@@ -3,8 +3,6 @@
 A ``request`` holds the user's options. `data/table_examples.py` turns the records of the files into examples.
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager

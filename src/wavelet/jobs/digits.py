@@ -3,8 +3,6 @@
 The images are enlarged and shifted at random.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache, partial
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Decides which examples a run holds out for validation, if it has no validation data. It does not import torch."""
 
-from __future__ import annotations
-
 import json
 import random
 import zlib

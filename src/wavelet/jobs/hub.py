@@ -1,7 +1,5 @@
 """Loading from the Hugging Face Hub or from a folder, with errors that the command line can show."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from importlib import import_module

@@ -1,7 +1,5 @@
 """Adapts a pretrained image processor and its model to ``--image-size``, so that a pipeline can load both."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A job that fine-tunes a Hugging Face model to classify images, which are read from disk batch by batch."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

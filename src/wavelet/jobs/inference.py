@@ -4,8 +4,6 @@
 classes that the model was trained for.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Defines `Job`, which holds and validates everything that one training run needs."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Reads labelled data for a saved model, as the validation data of its training was read."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The learning rates of a job: their defaults, schedules with a warm-up, and changes in a run that is under way."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Two kinds of jobs have names. A *built-in job*, such as ``char-gpt``, trains a s
 such as ``minilm``, is a preset that fine-tunes a pretrained model.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

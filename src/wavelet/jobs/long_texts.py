@@ -6,8 +6,6 @@ Each job takes the model's name or folder as ``source``, the GSM8K questions and
 fine-tuning options, such as the learning rate and the maximum length, as ``settings``.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import torch

@@ -1,7 +1,5 @@
 """Adding LoRA adapters to a pretrained model."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Computes a job's validation metrics, and for a pretrained model those of a constant guess."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tells from a model's configuration whether it takes images. It imports neither torch nor transformers."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Each job takes the model's name or folder as ``source``, the texts with their la
 fine-tuning options, such as the learning rate and the maximum length, as ``settings``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

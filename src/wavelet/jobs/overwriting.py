@@ -3,8 +3,6 @@
 Files are compared by their identity and not by their paths, so links and ``..`` make no difference.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

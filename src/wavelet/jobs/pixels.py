@@ -1,7 +1,5 @@
 """Turns images into the tensors that a model takes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

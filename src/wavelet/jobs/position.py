@@ -1,7 +1,5 @@
 """Iterates over any data loader with a position that can be saved and restored."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Any

@@ -1,7 +1,5 @@
 """A job that fine-tunes a Hugging Face model on texts: classification, regression or causal language modelling."""
 
-from __future__ import annotations
-
 import copy
 import functools
 import json

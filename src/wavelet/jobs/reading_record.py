@@ -4,8 +4,6 @@ A `FineTuning` holds a command's data options. Here ``settings`` are those of th
 later command that evaluates the model or predicts with it.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass, field, replace

@@ -1,7 +1,5 @@
 """Loads a trained Hugging Face model, whole or as LoRA adapters, with the record of how its data was read."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Validates the settings of a fine-tuning job, and reads the data that they name. It does not import torch."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math

@@ -1,7 +1,5 @@
 """Builds the named jobs on pretrained models, which `wavelet.jobs.catalogue` lists."""
 
-from __future__ import annotations
-
 import ast
 import sysconfig
 from dataclasses import asdict, replace

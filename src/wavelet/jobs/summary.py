@@ -1,7 +1,5 @@
 """Describes the data of a fine-tuning job, so that the user can check it before training."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 

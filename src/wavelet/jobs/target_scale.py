@@ -5,8 +5,6 @@ reaches targets such as prices. The model therefore learns ``(target - offset) /
 layer is multiplied by the unit, and its bias gets the offset.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager

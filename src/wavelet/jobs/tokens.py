@@ -1,7 +1,5 @@
 """Tokenizes examples for a Hugging Face model, and pads them into batches."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import groupby
 from typing import Any, NamedTuple

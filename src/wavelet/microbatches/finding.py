@@ -1,7 +1,5 @@
 """Checks a loss on a few samples of a batch, and keeps how batches of that kind may be split."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, field, replace

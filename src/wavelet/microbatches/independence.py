@@ -7,8 +7,6 @@ gradient and seven eighths of the second's add up to that of all four texts, the
 The check sees only a few samples of one batch. A loss that begins to couple its samples later is not noticed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple

@@ -19,8 +19,6 @@ Throughout this file, ``parts`` has a `Result` for each microbatch, with its out
 columns that were trimmed from it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain, islice, product

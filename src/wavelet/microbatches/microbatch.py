@@ -1,7 +1,5 @@
 """A microbatch, and what its forward returned."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """The dispatch mode of a check, under which a sample gets the same "random" numbers in any batch."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -4,8 +4,6 @@ A rehearsal restores the model's modules, the buffers of any other module that i
 the gradients and the other ranks alone. It does not restore the values of parameters, or anything outside the modules.
 """
 
-from __future__ import annotations
-
 import time
 import weakref
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Defines `Split`, the microbatches of a batch, and `SplitRequest`, which groups its samples with the cost model."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple

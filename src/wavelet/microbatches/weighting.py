@@ -7,8 +7,6 @@ loss function has returned, or else as the number of targets of its cross-entrop
 divided by the whole batch's, and multiplies its loss.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

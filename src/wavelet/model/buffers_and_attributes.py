@@ -4,8 +4,6 @@ What the user changes in the model reaches each wave before its next forward. Wh
 statistics or a counter of steps, passes to the next forward, as both run in the same thread.
 """
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum

@@ -1,7 +1,5 @@
 """Applies ``torch.compile`` to a model's forward, and detects the modules that the user has compiled."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 from types import CodeType

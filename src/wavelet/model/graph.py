@@ -1,7 +1,5 @@
 """Reads the autograd graph of a loss: what it trains and saves, and whether another thread may run its backward."""
 
-from __future__ import annotations
-
 import copy
 from collections import Counter
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Intercepts uses of the user's tensors during their update, so that each use waits and sees the newest values."""
 
-from __future__ import annotations
-
 import copy
 import functools
 import math

@@ -1,7 +1,5 @@
 """Parses what a loss function returned: the loss, its weight and the other outputs."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Any

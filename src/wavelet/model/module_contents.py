@@ -8,8 +8,6 @@ The tensors among all this are only listed, for a `Snapshot`. So these copies ho
 set of them usually serves a whole run.
 """
 
-from __future__ import annotations
-
 import operator
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator

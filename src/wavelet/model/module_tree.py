@@ -4,8 +4,6 @@ Torch's ``modules()`` enters a generator for each module at each level, and a st
 Comparing the tables that the lists were made from runs no Python code for any module.
 """
 
-from __future__ import annotations
-
 from itertools import chain
 from typing import Any
 

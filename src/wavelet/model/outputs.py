@@ -4,8 +4,6 @@ An integration postpones some calls that the user's loss makes, such as updates 
 arguments of these *postponed calls* are returned among the outputs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

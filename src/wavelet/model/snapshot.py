@@ -13,8 +13,6 @@ For example, after ``self.steps += 1; self.queue[0] = keys`` in ``model.head``, 
 and ``head.steps``, and `Snapshot.restore` writes both back.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator

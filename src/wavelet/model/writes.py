@@ -1,7 +1,5 @@
 """Tells which tensors a call of one of torch's functions writes to."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -6,8 +6,6 @@ the first without a whole optimizer on each rank: it gathers a block's weights o
 Here N is the number of ranks, S the bytes of the weights, α the link's latency and B its bandwidth.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace

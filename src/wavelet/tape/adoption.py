@@ -1,7 +1,5 @@
 """Optimizes the models that a front end meets, each from its first call on."""
 
-from __future__ import annotations
-
 import torch
 from torch import nn
 from torch.utils.weak import WeakIdKeyDictionary

@@ -4,8 +4,6 @@ A tape holds its operands, and after an update a private copy of the weights. A 
 is left alone. Ending a tape replays it, unless all that is kept is known, so that the layers learn to pause.
 """
 
-from __future__ import annotations
-
 from weakref import WeakKeyDictionary
 
 from wavelet._utils._torch.copy_on_write import address_of

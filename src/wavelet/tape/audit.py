@@ -1,7 +1,5 @@
 """Compares a result of Wavelet's with torch's on the same operands, for ``audit=N``."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

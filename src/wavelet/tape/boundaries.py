@@ -1,7 +1,5 @@
 """Code that takes tensors past ``__torch_function__``: custom autograd functions, TorchScript and DDP's search."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

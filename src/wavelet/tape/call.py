@@ -1,7 +1,5 @@
 """One call of an operator on lazy tensors: what its rules may ask, and how their answer goes on the tape."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ By then the tape may have been replayed. So a block notes what was known of each
 outside, and its recomputation gets *twins*: fresh lazy tensors with the same parts, on a tape of their own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial

@@ -9,8 +9,6 @@
 No rule runs where a mode, a transform, a compiler or a custom function's forward would see it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The errors of an optimized model."""
 
-from __future__ import annotations
-
 
 class LazyTensorError(RuntimeError):
     """Neither skipping the padding nor computing it afterwards can give torch's result.

@@ -1,7 +1,5 @@
 """The state of an optimized model, of one of its forwards, and of the current thread."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass

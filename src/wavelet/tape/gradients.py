@@ -4,8 +4,6 @@ Such access replays the tape. But the *pieces* that were computed before may alr
 is not the replayed tensor's. The tensor's gradient is then the sum of the gradients of all of these.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any

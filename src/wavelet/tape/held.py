@@ -1,7 +1,5 @@
 """Keeps an ordinary operand as it is now, for an operator that may run later."""
 
-from __future__ import annotations
-
 from typing import Any
 from weakref import WeakValueDictionary
 

@@ -3,8 +3,6 @@
 Such a tensor is lazy only because it is a view: a write to it must reach its base, and the other way round.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Counts what one call of a layer computes, for the savings and for the hints."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 
 from wavelet.tape.forward import ForwardPass

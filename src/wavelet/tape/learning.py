@@ -1,7 +1,5 @@
 """What a model's earlier forwards suggest about its next. All of it is a hint, which can cost time but no value."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """The function mode of an optimized forward, which gives operators on ordinary tensors to the kernels."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any

@@ -1,7 +1,5 @@
 """Calls of modules: where an optimized forward begins, and the modules of libraries that count as one operator."""
 
-from __future__ import annotations
-
 import copy
 import gc
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ A mask counts first, under any name and in any container. Otherwise the ids show
 override an outer one's of the same shape. All of this is a hint: a wrong guess costs a replay, and never a value.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 from collections.abc import Iterator, Mapping

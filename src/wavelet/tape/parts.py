@@ -1,7 +1,5 @@
 """The two forms in which a lazy tensor holds what is known of its values."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -6,8 +6,6 @@
 3. The tape gets an entry that makes the same node for the true tensors, whose backward recomputes the block densely.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any

@@ -4,8 +4,6 @@ For example, a classifier reads the first token of each text. The layers after t
 compute one row for each text. A layer whose rows were all needed remembers that, and no longer waits.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple

@@ -14,8 +14,6 @@ None if it is unsure. A call that does not fit its parameters, or for which it r
 last to torch. So a rule need not check what torch checks on the rows, and it must draw its random numbers last.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import FunctionType
 from typing import Any

@@ -1,7 +1,5 @@
 """What an optimized model has saved so far, and what has caused its replays."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 from operator import add, sub

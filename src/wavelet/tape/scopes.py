@@ -4,8 +4,6 @@ The outermost call of a module asks one scope. That is the thread's, or else tha
 module's model, or else the launcher's. Without any scope, only a model that `wavelet.optimize` has marked is optimized.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 The known values are written into each shadow, so every operator is compared on the operands that it really got.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

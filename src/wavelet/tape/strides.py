@@ -1,7 +1,5 @@
 """The strides that a lazy tensor has in the plain loop. They decide which views are valid, and what is an alias."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final

@@ -1,7 +1,5 @@
 """The base class of the tensors that stand for another, and the calls that get the true tensor in their place."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 

@@ -4,8 +4,6 @@ Replaying it gives every lazy tensor the plain loop's values, views and gradient
 Only lazy tensors hold a tape, so the tape and its copies end with the last of them.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple

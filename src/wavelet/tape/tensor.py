@@ -1,7 +1,5 @@
 """The state of a lazy tensor. `wavelet.tape.dispatch` gives it its operators."""
 
-from __future__ import annotations
-
 import weakref
 from typing import Any
 

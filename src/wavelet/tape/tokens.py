@@ -4,8 +4,6 @@ A tensor's *token dimensions* are those that run over the tokens, such as (0, 2)
 numbered in row-major order over them. A dimension of size 1 is never among them, so that each tensor has one form.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Runs the backwards of a batch, in one wave or in several, so that they add to ``.grad`` in a fixed order."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter, deque
 from collections.abc import Callable, Sequence

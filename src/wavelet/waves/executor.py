@@ -1,7 +1,5 @@
 """The executor, which runs any schedule on one model and returns when every wave is idle again."""
 
-from __future__ import annotations
-
 import threading
 import weakref
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """The callbacks and events that report a batch's progress through its forward, backward and update."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 

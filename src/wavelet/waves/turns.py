@@ -1,7 +1,5 @@
 """Lets the caller's thread and the waves wait for each other, with a timeout, and passes errors between them."""
 
-from __future__ import annotations
-
 import math
 import sys
 import threading

@@ -11,8 +11,6 @@ With K waves, the rules are:
 ``docs/update-rules.md`` has the details, and `wavelet.engine.asynchronous.rules` implements the last three rules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import NamedTuple

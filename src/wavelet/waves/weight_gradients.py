@@ -7,8 +7,6 @@ A product takes the kernel of its forward. oneDNN's is faster than torch's own o
 compiled code for every new shape, which no budget would bound.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The state of a thread that decides what an operator does, apart from its arguments."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Private parts of autograd."""
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Any
 

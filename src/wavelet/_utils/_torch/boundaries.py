@@ -1,7 +1,5 @@
 """Intercepts the calls that take tensors past ``__torch_function__``, and the calls of modules."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial

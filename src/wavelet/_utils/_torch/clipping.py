@@ -1,7 +1,5 @@
 """Private parts of gradient clipping and of the gradient scaler."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from typing import Any

@@ -4,8 +4,6 @@ In a trial run, `LocalCollectives` fakes their results from this rank's values. 
 at a batch that may be repeated is stopped before it has sent anything.
 """
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from typing import Any
 

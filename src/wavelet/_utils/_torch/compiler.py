@@ -1,7 +1,5 @@
 """Private parts of `torch.compile`."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Clones that share their memory until either side is written, and addresses that do not cause that copy."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Detects the forwards of DistributedDataParallel modules, since a model does not show that such a module wraps it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack
 

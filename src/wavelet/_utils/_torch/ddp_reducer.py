@@ -1,7 +1,5 @@
 """Private parts of DDP around its reducer. ``wrapper`` is always a ``DistributedDataParallel`` module."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any

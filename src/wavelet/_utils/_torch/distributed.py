@@ -1,7 +1,5 @@
 """Private parts of `torch.distributed`."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Sequence
 from datetime import timedelta

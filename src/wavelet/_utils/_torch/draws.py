@@ -7,8 +7,6 @@ function, since compilers such as Numba recognize functions by their identity.
 A native function that was looked up earlier, as by ``from numpy.random import rand``, is not noticed.
 """
 
-from __future__ import annotations
-
 import enum
 import os
 import random

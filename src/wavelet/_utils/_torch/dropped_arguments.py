@@ -1,7 +1,5 @@
 """Restores an argument that torch does not pass to ``__torch_function__``: the ``weight`` of ``F.l1_loss``."""
 
-from __future__ import annotations
-
 import sys
 from types import FrameType
 from typing import Any

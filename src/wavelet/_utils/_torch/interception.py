@@ -1,7 +1,5 @@
 """Tells what surrounds this thread's operators, such as saved-tensor hooks and transforms, and steps around it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -7,8 +7,6 @@ but nearly all such code gets its weights from ``module.weight``.
 ``torch.compile`` and ``torch.fx`` would trace the subclass and this patch, so they get neither.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Private parts of `torch.nn`."""
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, ExitStack

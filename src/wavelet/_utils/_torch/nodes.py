@@ -1,7 +1,5 @@
 """Private parts of single autograd nodes: which gradients a backward wants of them, and the results that they save."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Finds the OpenMP runtime on which torch runs its CPU operators."""
 
-from __future__ import annotations
-
 import ctypes
 import sys
 

@@ -1,7 +1,5 @@
 """Private parts of `torch.optim`."""
 
-from __future__ import annotations
-
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ Each patch is a `Patch` at the top level of its module. It is installed while an
 when the last one is done. No other code assigns to anything in torch.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager

@@ -6,8 +6,6 @@ The key is the one that torch reserves for deferred initialization. It lies abov
 that is called again with the true data runs as it would have.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Any
 

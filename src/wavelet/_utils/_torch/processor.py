@@ -7,8 +7,6 @@ of float32 products to bfloat16.
 Call ``processor.current()`` through the module, since tests replace that function to imitate other processors.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 import platform

@@ -1,7 +1,5 @@
 """Private parts of torch's profiler."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import sys

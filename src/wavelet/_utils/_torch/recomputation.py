@@ -1,7 +1,5 @@
 """Detects when activation checkpointing begins to recompute: both of its variants enter ``torch.random.fork_rng``."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager

@@ -4,8 +4,6 @@ Such code, like a cached contrastive loss, is right only if both passes draw in 
 on tensors of the same shapes. One of the passes may run in the backward or in the training loop, where nothing sees it.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack

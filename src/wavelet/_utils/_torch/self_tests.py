@@ -3,8 +3,6 @@
 A patch that torch no longer calls fails in silence, so each is tried on a few numbers before a feature relies on it.
 """
 
-from __future__ import annotations
-
 import threading
 import warnings
 from collections.abc import Callable

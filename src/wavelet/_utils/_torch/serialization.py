@@ -1,7 +1,5 @@
 """Private parts of `torch.save` and of torch.distributed.checkpoint (DCP), which is slow to import."""
 
-from __future__ import annotations
-
 from typing import IO, Any
 
 import torch

@@ -1,7 +1,5 @@
 """Private parts of tensors and of operator dispatch."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any

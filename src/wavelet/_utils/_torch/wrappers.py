@@ -3,8 +3,6 @@
 ``wrapper`` is always a ``DistributedDataParallel`` module.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any

@@ -6,8 +6,6 @@ independence, a budget's measurements and the tape's hints. The key "kept" holds
 accumulated gradients.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -4,8 +4,6 @@ Version 1 of a profile or a plan has one path through the model, in "calls", and
 Neither states its number. From version 3 on it is in "format_version".
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Finds this machine's C++ compilers, and builds shared libraries with them."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import shlex

@@ -4,8 +4,6 @@ For example, the wheel for Windows has ``devices/lib/AVX2/attention.dll``, and t
 with neither. A checkout has no such folder, and compiles the variant that it needs with the same flags.
 """
 
-from __future__ import annotations
-
 import platform
 import sys
 import sysconfig

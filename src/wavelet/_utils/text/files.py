@@ -1,7 +1,5 @@
 """Turns the bytes of users' files into text."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import webencodings

@@ -1,7 +1,5 @@
 """Parses numbers with units, such as sizes, bandwidths and durations."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 

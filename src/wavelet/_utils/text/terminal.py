@@ -1,7 +1,5 @@
 """Adapts text to the user's terminal: escapes, shell quoting, and ASCII for symbols that it cannot show."""
 
-from __future__ import annotations
-
 import codecs
 import io
 import re

@@ -1,7 +1,5 @@
 """The warning classes, and warnings that point at the user's code."""
 
-from __future__ import annotations
-
 import sys
 import warnings
 from types import FrameType

@@ -3,8 +3,6 @@
 The function saves its inputs for the backward. It saves its output only for long texts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NamedTuple

@@ -5,8 +5,6 @@ each query reads, the scale and the dropout. If the tensors are packed without p
 ``kept`` are the extra tensors that the forward has returned for the backward.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import math

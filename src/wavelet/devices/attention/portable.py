@@ -7,8 +7,6 @@ A ``problem`` holds the inputs of one attention call. ``problem.ranges.bounds`` 
 that each query reads. If the tensors are packed without padding, ``problem.rows`` gives each token's row, or -1.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The inputs and outputs that the C++ and the plain torch implementations of attention share."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import numpy

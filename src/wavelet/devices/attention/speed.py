@@ -4,8 +4,6 @@
 it is asked only about a call that could gain.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from wavelet._utils._torch import processor

@@ -1,7 +1,5 @@
 """The ways to compute a convolution and its gradients, and which of them suits a call."""
 
-from __future__ import annotations
-
 import math
 
 import torch

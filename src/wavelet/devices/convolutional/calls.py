@@ -3,8 +3,6 @@
 Work is counted in multiples of the least work that pays for an operator's host time, which the callers know.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

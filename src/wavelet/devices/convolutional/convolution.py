@@ -1,7 +1,5 @@
 """Bindings for the convolution kernels ``blocks.cpp`` and ``depthwise.cpp``, which take the same arguments."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, ClassVar
 

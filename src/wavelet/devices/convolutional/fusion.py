@@ -1,7 +1,5 @@
 """What the kernels fuse: a normalization, then an optional added residual, and then an activation."""
 
-from __future__ import annotations
-
 import math
 from typing import Any, NamedTuple
 

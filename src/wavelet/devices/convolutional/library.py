@@ -1,7 +1,5 @@
 """Building, loading and calling one C++ source of this package."""
 
-from __future__ import annotations
-
 import ctypes
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """The libraries of this package, which are loaded together."""
 
-from __future__ import annotations
-
 import functools
 
 from wavelet.devices.building import load_or_warn

@@ -1,7 +1,5 @@
 """Bindings for ``normalization.cpp``, which fuses BatchNorm or GroupNorm with the activation that follows it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple

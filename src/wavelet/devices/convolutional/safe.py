@@ -10,8 +10,6 @@ Torch breaks rule 1 for some arguments of a listed operator. `is_safe_call` reje
 usual layout.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Bindings for the C++ kernels that slide a window over images: max pooling and unfolding."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@
 a result. So one image may count as contiguous in one layout, and be treated as if it had the other.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 

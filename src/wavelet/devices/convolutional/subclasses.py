@@ -4,8 +4,6 @@ The subclass gets the call as in the plain loop. Only where it passes the call o
 the result has the usual layout again before the class sees it. So each such convolution pays for two copies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ A unit for bfloat16 multiplies exactly, adds in float32 and rounds once, and so 
 algorithm saves more time than the copies take.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -1,7 +1,5 @@
 """Bindings for ``winograd.cpp``, which computes 3 × 3 convolutions by Winograd's algorithm."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """The arguments of a linear layer, and the sizes from which the kernels for products gain."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 from weakref import WeakValueDictionary

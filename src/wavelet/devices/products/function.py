@@ -1,7 +1,5 @@
 """The autograd function that computes a linear layer with one of Wavelet's kernels for matrix products."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

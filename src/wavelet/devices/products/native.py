@@ -1,7 +1,5 @@
 """Building, loading and calling ``products.cpp``."""
 
-from __future__ import annotations
-
 import ctypes
 import functools
 from collections.abc import Iterable

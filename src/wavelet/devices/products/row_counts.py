@@ -1,7 +1,5 @@
 """The few numbers of rows that products get wherever torch compiles code for each shape."""
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Which kernel for float32 matrix products, if any, is faster than torch's on this processor."""
 
-from __future__ import annotations
-
 from wavelet.devices.products import native, split
 
 ProductKernel = native.NativeProduct | split.SplitProduct

@@ -1,7 +1,5 @@
 """Building, loading and calling ``split_products.cpp``, which computes float32 products on AMX."""
 
-from __future__ import annotations
-
 import ctypes
 import functools
 from collections.abc import Iterator

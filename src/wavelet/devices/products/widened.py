@@ -4,8 +4,6 @@ A processor with 16-bit units multiplies exactly, adds in float32 and rounds onc
 kernel. On a processor without such units, torch's own 16-bit kernel takes several times as long for the same result.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """Finds out whether the counters in a model count batches or samples, by comparing forwards from the same state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 

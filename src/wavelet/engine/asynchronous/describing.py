@@ -1,7 +1,5 @@
 """Builds the description in ``engine.schedule`` under an asynchronous rule."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from statistics import fmean

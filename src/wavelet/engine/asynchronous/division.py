@@ -1,7 +1,5 @@
 """Divides each batch among the waves, and decides when to check that the loss allows this."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 

@@ -3,8 +3,6 @@
 If `Runners` takes the batch, its backward runs in the caller's thread too.
 """
 
-from __future__ import annotations
-
 import copy
 import sys
 from collections.abc import Callable, Iterator, Mapping

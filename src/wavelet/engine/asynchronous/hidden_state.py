@@ -1,7 +1,5 @@
 """Detects and rejects state that a forward keeps in plain attributes, since it would diverge between replicas."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Starts, pauses and stops the waves, admits one call to the engine at a time, and raises the waves' errors."""
 
-from __future__ import annotations
-
 import threading
 import weakref
 from collections.abc import Callable, Iterator

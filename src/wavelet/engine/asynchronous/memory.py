@@ -1,7 +1,5 @@
 """Keeps the asynchronous runtime within a memory budget: profiles batches, makes a plan and gates the forwards."""
 
-from __future__ import annotations
-
 import functools
 from collections import deque
 from dataclasses import replace

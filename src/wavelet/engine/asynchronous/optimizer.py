@@ -1,7 +1,5 @@
 """Copies the user's optimizer so that it updates a replica's parameters, and publishes its state back."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 import math

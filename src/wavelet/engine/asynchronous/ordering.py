@@ -1,7 +1,5 @@
 """Orders the waves' updates by batch, and provides the lock that a wave holds while it recomputes activations."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Computes the weight of each part of a batch, under an update rule that sums the gradients of all waves."""
 
-from __future__ import annotations
-
 
 class PartWeights:
     """Weights the parts of one batch, in their order.

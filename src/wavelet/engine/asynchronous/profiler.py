@@ -1,7 +1,5 @@
 """Profiles an engine's first batches, one at a time: it finds the model's blocks, then their memory and time."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext

@@ -6,8 +6,6 @@ protect random numbers that the checkpoint does not replay, so drawing those is 
 lock already, and there it is only noted that the model recomputes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Makes each wave's replica of the model, and checks that it shares no mutable state with the original."""
 
-from __future__ import annotations
-
 import copy
 import random
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Tracks the caller's position in the current round, which is the sequence of batch parts between two updates."""
 
-from __future__ import annotations
-
 import copy
 import operator
 from collections.abc import Callable, Iterator

@@ -14,8 +14,6 @@ batch can have either of two schedules, and ranks need not agree on it:
         tock-wave           | forward | backward, exchange, update |
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from torch import Tensor, nn

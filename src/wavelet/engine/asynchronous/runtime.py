@@ -1,7 +1,5 @@
 """The asynchronous runtime: ``step`` runs a batch on a wave's replica, and leaves the rest of it to that wave."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from functools import partial

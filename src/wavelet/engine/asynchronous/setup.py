@@ -1,7 +1,5 @@
 """Builds the asynchronous runtime's replicas, update rule, waves and exchange, once the number of waves is known."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager

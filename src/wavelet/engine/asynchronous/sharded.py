@@ -1,7 +1,5 @@
 """Replicas of a model that FSDP2's ``fully_shard`` has sharded, of which each wave trains this rank's shards."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Sequence
 from typing import Any

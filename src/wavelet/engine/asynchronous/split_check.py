@@ -1,7 +1,5 @@
 """Applies the check of independence to a batch that an asynchronous rule divides among its waves."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial

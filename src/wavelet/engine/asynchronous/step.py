@@ -1,7 +1,5 @@
 """The `Step` of an asynchronous rule, which gives a submitted batch's loss and outputs and waits for its update."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Their settings are read before each batch, and they receive the newest weights and optimizer state at each drain.
 """
 
-from __future__ import annotations
-
 import itertools
 import operator
 import weakref

@@ -3,8 +3,6 @@
 A loss that trains tensors outside the model is rejected before a wave's thread writes their gradients.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from types import MethodType
 from typing import Any

@@ -1,7 +1,5 @@
 """The waves of the asynchronous runtime: threads that each run a backward, then exchange and update in batch order."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Decides, when an engine is made, whether ``AllReduce(overlap_forward=True)`` can have any effect."""
 
-from __future__ import annotations
-
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 

@@ -1,7 +1,5 @@
 """Connects to the other ranks, checks that their settings agree, and copies the initial state from rank 0."""
 
-from __future__ import annotations
-
 import copy
 import zlib
 from typing import Any

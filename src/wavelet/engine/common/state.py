@@ -1,7 +1,5 @@
 """Saves, checks and loads what every rule's ``state_dict`` has: settings, ranks, scheduler and random state."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy

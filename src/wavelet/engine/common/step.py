@@ -1,7 +1,5 @@
 """What the engine returns for a batch: its loss, its other outputs and the gradient norm."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from typing import Any

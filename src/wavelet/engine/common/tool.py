@@ -1,7 +1,5 @@
 """The hooks through which an integration, such as Trainer's, adapts an asynchronous engine to its loss function."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import Any

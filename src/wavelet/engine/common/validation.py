@@ -3,8 +3,6 @@
 Each error message says what was given, what is allowed and what to do.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any

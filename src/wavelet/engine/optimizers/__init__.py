@@ -3,8 +3,6 @@
 Support for an unusual optimizer belongs here. Read `optimizer_step.py` first.
 """
 
-from __future__ import annotations
-
 from wavelet.engine.optimizers.hyper_parameters import (
     HyperParameters,
     Numbers,

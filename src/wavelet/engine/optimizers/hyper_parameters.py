@@ -1,7 +1,5 @@
 """Snapshots and compares the hyperparameters of an optimizer's groups, so that each update uses those of its batch."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import isfinite
 from typing import Any

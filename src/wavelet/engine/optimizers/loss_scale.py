@@ -1,7 +1,5 @@
 """Loss scaling for fp16 with several waves: the arithmetic of ``torch.amp.GradScaler``, applied in batch order."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy

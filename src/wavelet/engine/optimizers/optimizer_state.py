@@ -1,7 +1,5 @@
 """Checks and loads the saved state of one optimizer, or of several."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch import Tensor

@@ -1,7 +1,5 @@
 """Gradient clipping and the optimizer step, which uses torch's fused kernel unless the user has chosen a kernel."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext

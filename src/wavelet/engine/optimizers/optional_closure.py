@@ -4,8 +4,6 @@ Such an optimizer starts from the gradient in ``.grad``, moves the weights, and 
 Most optimizers would call a closure too, and so compute the first gradient twice. Only an error tells the two apart.
 """
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Presents a list of optimizers as one, such as Muon for the matrices and AdamW for the other parameters."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import Any

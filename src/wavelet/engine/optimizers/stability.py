@@ -4,8 +4,6 @@ On ½·h·x² each rule is a linear recurrence in rate · h, which converges if 
 delay of d updates and without momentum that is so up to 2·sin(π/(2(2d+1))) (Yu, Chen and Poor, 2024, in discrete form).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -5,8 +5,6 @@ is remembered about which rows those are. They are found anew in each update, so
 respected. That is cheap, since the system maps all memory that was never written to one page of zeros.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

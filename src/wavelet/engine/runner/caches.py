@@ -4,8 +4,6 @@ Each run gets a copy of the cache as it was. What the first run has written is d
 than the module's input. Anything that reads it after all raises, and the budget then plans with the caches.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Sequence
 from typing import Any

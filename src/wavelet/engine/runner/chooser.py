@@ -3,8 +3,6 @@
 No decision reads a clock. They follow from the model, the batch and the number of threads.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace

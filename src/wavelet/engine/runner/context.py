@@ -1,7 +1,5 @@
 """The facts about one batch that are known before it runs, computed once for all code that plans or runs it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any

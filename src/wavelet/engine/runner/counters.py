@@ -1,7 +1,5 @@
 """Saves and loads what forwards leave in a model: its buffers, and plain attributes such as a count of steps."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any

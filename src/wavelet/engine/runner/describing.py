@@ -1,7 +1,5 @@
 """Describes how a batch has run, as `engine.schedule`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from typing import NamedTuple

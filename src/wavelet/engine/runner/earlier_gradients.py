@@ -1,7 +1,5 @@
 """Keeps what ``.grad`` held before a batch apart from that batch's gradient, whose final scale is known only later."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 

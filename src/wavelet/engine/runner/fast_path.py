@@ -1,7 +1,5 @@
 """Lets the tape optimize an engine's model while that engine is open, and every model that its loss calls."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any

@@ -6,8 +6,6 @@
 3. Under DDP all microbatches but the last run under ``no_sync()``, as in gradient accumulation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from types import TracebackType

@@ -1,7 +1,5 @@
 """Calls the user's loss function with the device, compilation and autocast that the options ask for."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The engine's view of the user's model: its tensors, its device, and the properties that rule out splitting."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext

@@ -1,7 +1,5 @@
 """Defines `Peers`, the hooks through which a batch meets the other ranks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any

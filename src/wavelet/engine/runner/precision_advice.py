@@ -1,7 +1,5 @@
 """Tells the user, once, if float32 would be faster than the 16 bits in which a model computes."""
 
-from __future__ import annotations
-
 import torch
 
 from wavelet._utils._torch import processor

@@ -1,7 +1,5 @@
 """Chooses the schedule of a batch's microbatches, or of the whole batches of one update."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

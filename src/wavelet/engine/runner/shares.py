@@ -6,8 +6,6 @@ shares, and their losses report 30 and 10 tokens. The first implies a total of 6
 10/60, and the correction is 60/40.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 

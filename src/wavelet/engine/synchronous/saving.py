@@ -3,8 +3,6 @@
 ``scale`` is the engine's copy of the state of the user's GradScaler, or None without an enabled one.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """Defines `AllReduce`, the settings for gradient averaging, which is the default on several ranks."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any, Literal
 

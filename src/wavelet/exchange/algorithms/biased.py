@@ -1,7 +1,5 @@
 """Implements biased local SGD, in which slower ranks make fewer updates so that all finish a period together."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Implements blockwise model-update filtering (BMUF), which applies momentum to each period's mean weight change."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

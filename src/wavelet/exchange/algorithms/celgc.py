@@ -1,7 +1,5 @@
 """Implements CELGC, a local SGD in which each rank clips its steps by its own gradient norm."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from wavelet.exchange.algorithms.strategy import LocalSGD

@@ -1,7 +1,5 @@
 """Implements DiLoCo, in which an outer optimizer takes one step on each period's mean weight change."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Defines DreamDDP, which averages some layers during each update and every layer once per period."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from wavelet.exchange.algorithms.strategy import Strategy, check_streams

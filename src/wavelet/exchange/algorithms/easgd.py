@@ -1,7 +1,5 @@
 """Implements elastic averaging SGD (EASGD), which pulls each rank's weights and a shared center toward each other."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import ClassVar

@@ -1,7 +1,5 @@
 """Implements gossip averaging, in which each rank averages its weights with a few peers after each period."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field

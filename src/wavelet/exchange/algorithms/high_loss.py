@@ -1,7 +1,5 @@
 """Provides a sampler that prefers high-loss samples, for slow ranks that see only part of the data."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

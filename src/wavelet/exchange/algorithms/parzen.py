@@ -1,7 +1,5 @@
 """Implements asynchronous SGD in which a rank accepts a peer's weights only if its own step moved toward them."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

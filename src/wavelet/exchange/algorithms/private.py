@@ -1,7 +1,5 @@
 """Implements differentially private gossip, which clips each gradient and adds Gaussian noise to it."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Implements an asynchronous parameter server on rank 0, to which every rank sends its weight changes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import ClassVar

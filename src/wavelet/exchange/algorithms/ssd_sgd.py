@@ -5,8 +5,6 @@ tensors that `keeps` declares, and ``me.rate`` is the learning rate. ``me.period
 whereas ``self.period`` is the length of a period.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar

@@ -1,7 +1,5 @@
 """Defines `Strategy`, the base class of methods that combine weights after local updates, and plain `LocalSGD`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from typing import Any, ClassVar, Literal

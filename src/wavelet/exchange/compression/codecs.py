@@ -4,8 +4,6 @@ Each rank sends its own bytes to all others, which sum them in full precision. W
 next change (error feedback: Seide et al., Interspeech 2014; Karimireddy et al., ICML 2019).
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 
 import torch

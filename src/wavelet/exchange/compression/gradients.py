@@ -1,7 +1,5 @@
 """Compresses gradient buckets, to 16 bits with error feedback or to small integers for predicted updates."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

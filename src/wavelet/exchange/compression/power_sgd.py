@@ -1,7 +1,5 @@
 """Implements PowerSGD, which sends each gradient matrix as two vectors (Vogels, Karimireddy, Jaggi, NeurIPS 2019)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 

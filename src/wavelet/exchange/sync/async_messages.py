@@ -1,7 +1,5 @@
 """Runs asynchronous strategies: ranks send point-to-point messages, and apply received ones between updates."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 import zlib

@@ -1,7 +1,5 @@
 """Averages a model's floating-point buffers, such as BatchNorm statistics, while forwards keep updating them."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import torch

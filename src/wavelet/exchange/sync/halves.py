@@ -1,7 +1,5 @@
 """The first half of an engine's all-reduce under ``AllReduce(overlap_forward=True)``. Exact waves do the second."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

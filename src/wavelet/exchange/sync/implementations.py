@@ -1,7 +1,5 @@
 """Registers the exchange that runs each built-in `Choice`."""
 
-from __future__ import annotations
-
 from wavelet.exchange.algorithms.all_reduce import AllReduce
 from wavelet.exchange.algorithms.diloco import DiLoCo
 from wavelet.exchange.algorithms.dream_ddp import DreamDDP

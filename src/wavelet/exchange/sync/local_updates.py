@@ -16,8 +16,6 @@ A ``flight`` is an average in progress. A ``pattern`` has one flag per parameter
 ever been trained. ``trajectory.fresh`` is the number of upcoming averages to which this rank has changes to contribute.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ the summed gradients from `finish`. A ``flight`` is the all-reduce of one update
 tensors. A ``pattern`` has one flag per parameter, which says whether the parameter is being trained.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import zlib

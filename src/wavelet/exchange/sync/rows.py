@@ -1,7 +1,5 @@
 """Sums an embedding's gradient over the ranks by sending only the rows that some rank has used."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

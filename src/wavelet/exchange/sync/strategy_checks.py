@@ -1,7 +1,5 @@
 """Calls the methods of a user's `Strategy`, and checks that their results follow its contract."""
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Sequence
 from typing import Any

@@ -13,8 +13,6 @@ a rank that has run out of data, and only joins the averages of the other ranks.
 5. `_after_update` follows the optimizer's step.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from dataclasses import astuple

@@ -5,8 +5,6 @@ perhaps one for the model's buffers. Summed over the ranks, the header is
 ``[ranks with an update, checksum, squared checksum, each rank's share..., extras...]``.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Sequence
 from functools import partial

@@ -4,8 +4,6 @@ In this file an *exchange* is one round of communication, such as the all-reduce
 a small header and further collectives, and a `Flight` tracks its progress.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import sys

@@ -1,7 +1,5 @@
 """Detects models that ``fully_shard`` (FSDP2) has sharded, and gives them faster collectives on CPUs."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from datetime import timedelta

@@ -10,8 +10,6 @@ For example, three ranks have 12 elements. Rank 1 sums elements 4 to 7, and send
 many as in a ring all-reduce.
 """
 
-from __future__ import annotations
-
 from itertools import accumulate
 
 import torch

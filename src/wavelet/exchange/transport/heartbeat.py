@@ -1,7 +1,5 @@
 """Publishes each rank's heartbeat and activity in the store, so that the others can name a rank that has failed."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import threading

@@ -1,7 +1,5 @@
 """Creates an engine's private process group, and checks before training that all ranks have the same settings."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Sends tensors from rank to rank in the background, without copying them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 

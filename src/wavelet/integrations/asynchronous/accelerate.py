@@ -1,7 +1,5 @@
 """Runs an Accelerate training loop under an asynchronous update rule."""
 
-from __future__ import annotations
-
 import inspect
 import math
 from collections import deque

@@ -1,7 +1,5 @@
 """Runs Lightning's training step under an asynchronous update rule."""
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections.abc import Callable, Collection, Mapping

@@ -4,8 +4,6 @@ For example, ``self.hparams`` holds a network and a list. A step reads a mirror 
 the wave's network, and the user's own list. What the step assigns in the mirror is assigned in the user's dict.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache

@@ -1,7 +1,5 @@
 """Runs the training step of the Hugging Face Trainer under an asynchronous update rule."""
 
-from __future__ import annotations
-
 import copy
 import math
 import warnings

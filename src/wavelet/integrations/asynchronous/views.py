@@ -1,7 +1,5 @@
 """A view of the user's module that has the weights of a replica, and shares everything else with the module."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """``wavelet run``. It bypasses the other commands' program, which sets up streams, warnings and ranks for itself."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Waits for the first call of any module, so that the script imports and configures torch before Wavelet uses it."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager

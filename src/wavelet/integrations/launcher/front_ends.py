@@ -1,7 +1,5 @@
 """Importing Wavelet's front end for a framework that a script has begun to use, in whatever version it has."""
 
-from __future__ import annotations
-
 import importlib
 import re
 import sys

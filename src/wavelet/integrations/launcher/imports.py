@@ -1,7 +1,5 @@
 """Acting on a module as soon as the program imports it, without importing it ourselves."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Optimizes each model of a script from its first call on, and gives the script the faster update."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 

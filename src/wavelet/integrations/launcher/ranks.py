@@ -1,7 +1,5 @@
 """Gives a script's DDP wrappers the waves. Without that request, finds out for the summary whether they would pay."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

@@ -4,8 +4,6 @@
 may still pickle its classes.
 """
 
-from __future__ import annotations
-
 import builtins
 import pkgutil
 import runpy

@@ -4,8 +4,6 @@ Both ``lightning.pytorch`` and ``pytorch_lightning`` are wrapped. A wrapper gets
 engine's options, then Lightning's original function, and then the arguments of the call.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial

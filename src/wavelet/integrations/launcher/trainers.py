@@ -4,8 +4,6 @@ A wrapper gets the active ``patch``, which holds the engine's options, then the 
 arguments of the call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

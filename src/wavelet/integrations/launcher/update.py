@@ -3,8 +3,6 @@
 The patch is below the optimizer, so its groups, its state and its hooks stay as they are.
 """
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Callable
 from contextlib import ExitStack

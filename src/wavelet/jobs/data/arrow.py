@@ -4,8 +4,6 @@ The columns are read one by one. A column that cannot become part of an example 
 suggest options. So if its cells are long, as embeddings or recordings are, only its first rows are read.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Reads a list of chat messages, in the forms of OpenAI, ShareGPT, Gemini, Bedrock, Cohere and ms-swift."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple

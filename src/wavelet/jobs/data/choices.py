@@ -1,7 +1,5 @@
 """Formats multiple-choice questions: lists the choices in the prompt, and resolves the answer to one choice."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

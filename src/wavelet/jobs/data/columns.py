@@ -1,7 +1,5 @@
 """Decides which columns of a dataset hold the text, the second text, the label and the answer."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from wavelet.jobs.data import forms, names

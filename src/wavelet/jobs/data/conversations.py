@@ -1,7 +1,5 @@
 """Turns records into chats, each from its system prompt, earlier turns, prompt, choices, reasoning and answer."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Reads data files as text, and keeps a data set within the size limits."""
 
-from __future__ import annotations
-
 import gzip
 import zlib
 from collections import Counter

@@ -1,7 +1,5 @@
 """Defines the input and the output of the data readers: `DataRequest` and `Examples`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field, replace

@@ -4,8 +4,6 @@ In the checks, ``present`` lists the data's columns, and ``asked`` holds the col
 text, the second text, the label and the answer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Chooses the columns of ids that ``wavelet predict`` copies from a table, and the headings that they get."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from decimal import Decimal

@@ -4,8 +4,6 @@ A *deep* image is a greyscale image with more than 8 bits. An `ImageDecoding` sa
 *levels*, become black and white.
 """
 
-from __future__ import annotations
-
 import re
 import warnings
 import zlib

@@ -1,7 +1,5 @@
 """Turns folders of images, or the images that a table lists, into examples."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

@@ -6,8 +6,6 @@ A ``tree`` is the listing of a folder. ``tree.images`` are its images at any dep
 of its subfolders that have images. ``tree.unwrapped()`` descends through folders that only wrap the dataset.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Suggests ``--image`` templates for a table. A template is offered only if it leads to images that exist."""
 
-from __future__ import annotations
-
 import glob
 import os
 from collections.abc import Iterator, Sequence

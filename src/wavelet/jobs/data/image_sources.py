@@ -1,7 +1,5 @@
 """Chooses the tables through which a folder of images is read, and offers other sources if that fails."""
 
-from __future__ import annotations
-
 import glob
 import warnings
 from collections.abc import Collection, Iterator, Sequence

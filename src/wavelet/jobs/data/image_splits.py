@@ -4,8 +4,6 @@ The name of that folder becomes a column, so ``--drop-rows`` and ``--ignore-colu
 column of splits.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 

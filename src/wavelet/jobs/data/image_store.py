@@ -4,8 +4,6 @@ Parquet can only be read in groups of rows, which would be slow for shuffled bat
 to a temporary file, which the system removes however the process ends.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 import threading

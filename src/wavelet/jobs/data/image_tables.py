@@ -1,7 +1,5 @@
 """Finds the images that a table holds, or lists by their file names."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Sequence
 from pathlib import Path

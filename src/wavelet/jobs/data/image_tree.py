@@ -1,7 +1,5 @@
 """Lists the files of a folder or a pattern of images, and arranges them by their folders."""
 
-from __future__ import annotations
-
 import glob
 import re
 from collections import defaultdict

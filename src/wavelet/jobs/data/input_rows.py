@@ -1,7 +1,5 @@
 """Turns each row of a file without labels into one input of a model."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Tells from a column's values whether they are texts, classes, scores or lists of classes."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Sequence, Set

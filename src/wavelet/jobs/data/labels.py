@@ -5,8 +5,6 @@ column, ``columns`` names the column of every role, and ``source`` is the name o
 ``request`` holds the options for reading, with the ``classes`` that are allowed.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import unicodedata

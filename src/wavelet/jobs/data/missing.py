@@ -4,8 +4,6 @@ In each check, ``column`` is the column or template that gives the labels, and `
 warnings.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 

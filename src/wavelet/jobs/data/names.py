@@ -1,7 +1,5 @@
 """Normalizes column names, lists the usual names for each role, and detects columns that only identify examples."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections import Counter

@@ -4,8 +4,6 @@ A suggestion, or *offer*, is only shown and never applied. It names a field only
 or if the field's name implies the role. Otherwise it has a placeholder.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from typing import Any

@@ -3,8 +3,6 @@
 Predictions and results are recognized by their contents, since users choose their names, and copy and move them.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

@@ -3,8 +3,6 @@
 Each example becomes a record: its location in the file, and a dictionary with its text under the key ``column``.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from itertools import groupby

@@ -1,7 +1,5 @@
 """Reads the records of data files, each in the format that its suffix names, or from a folder for each class."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -1,7 +1,5 @@
 """Leaves out the rows that are blank, or that ``--drop-rows`` names, and counts them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 

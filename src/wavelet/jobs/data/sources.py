@@ -1,7 +1,5 @@
 """Finds the files that ``--data`` or ``--validation`` means: files, folders, patterns and saved datasets."""
 
-from __future__ import annotations
-
 import glob
 import json
 import os

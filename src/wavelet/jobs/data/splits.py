@@ -1,7 +1,5 @@
 """Guards against training on test data, by detecting columns that mark rows as held out for evaluation."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any

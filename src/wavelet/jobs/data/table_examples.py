@@ -4,8 +4,6 @@ Chats are read in `conversations.py`, and listed images in `image_examples.py`. 
 columns that the user has named, and ``conditions`` holds ``--drop-rows``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from pathlib import Path

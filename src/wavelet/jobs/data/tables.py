@@ -1,7 +1,5 @@
 """Finds the header and delimiter of CSV, TSV and text files, and splits them into rows."""
 
-from __future__ import annotations
-
 import csv
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Tells prose from text that has a label on each line, or a tag on each word."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence

@@ -3,8 +3,6 @@
 A template is parsed once, and only looks values up. Nothing is evaluated, and a value is never parsed as a template.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Guards against labels that are not the truth: a model's predictions, placeholders, or a stray or partial table."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Sequence
 from pathlib import Path, PureWindowsPath

@@ -4,8 +4,6 @@ Only a column that is known to be part of an example is an error, and an unknown
 Once the user has named the text column, the others count as ignored on purpose, except for choices and verdicts.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from datetime import date, time, timedelta

@@ -1,7 +1,5 @@
 """Defines `Record`, one row of a data file, and the helpers that inspect and convert its values."""
 
-from __future__ import annotations
-
 import ast
 import json
 import math

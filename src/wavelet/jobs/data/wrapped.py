@@ -1,7 +1,5 @@
 """Reads the rows that a JSON object holds in a list, which ``--rows-in`` names."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 

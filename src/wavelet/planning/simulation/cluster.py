@@ -1,7 +1,5 @@
 """Models a cluster's hosts, links and rank speeds, and estimates the cost of an all-reduce on it."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from dataclasses import dataclass

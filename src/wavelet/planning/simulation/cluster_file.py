@@ -1,7 +1,5 @@
 """Reads a cluster from a TOML file: the table ``[cluster]``, and per-layer costs from an optional ``[model]``."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from pathlib import Path

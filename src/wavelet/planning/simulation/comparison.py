@@ -4,8 +4,6 @@ Efficiency is the speed over that of the same ranks if each trained for itself, 
 and without stragglers. Waves that gain in compute can have more than 1.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ update. Each belongs to a *lane*, which does one task after the other in the ord
 nothing else has to happen are one task.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Literal, NamedTuple
 

@@ -7,8 +7,6 @@ Learning Training", 2019.
 gives the number of ranks and the cost of communication, and ``cluster.inter`` is the link between hosts.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace

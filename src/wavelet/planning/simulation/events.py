@@ -9,8 +9,6 @@ Each task runs on a *lane*, a resource that does one task at a time: the data lo
 threads of computation. A task has a duration in ``seconds``, and starts once the tasks in its ``after`` have ended.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Describes the compute times and gradient sizes of a model's layers, from a profile or from given numbers."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from itertools import accumulate
 

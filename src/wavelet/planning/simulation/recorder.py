@@ -4,8 +4,6 @@ A workload is the cluster simulator's description of a typical batch: the times 
 engine's schedule, and how many rows of each embedding are used.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import defaultdict

@@ -13,8 +13,6 @@ one task at a time. A ``workload`` is a measured batch: its layers' times and gr
 microbatch's share of the time. ``bucket.left`` is the number of layers that the backward must finish to fill a bucket.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Describes what one rank computes and sends for a batch under the synchronous runtime."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Convolutions on channels-last images, by the fastest algorithm or else by torch's kernel for that layout."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

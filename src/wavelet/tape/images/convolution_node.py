@@ -1,7 +1,5 @@
 """The autograd node of a convolution on channels-last images."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import torch

@@ -5,8 +5,6 @@
 3. The tensors are exposed, and the operator runs as it would on ordinary ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Whether a batch of images is large enough that a convolutional model gains from an optimized forward."""
 
-from __future__ import annotations
-
 import math
 from weakref import WeakKeyDictionary
 

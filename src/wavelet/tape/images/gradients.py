@@ -1,7 +1,5 @@
 """The strides of the gradients that other code gets, and the backwards that the kernels leave to torch."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable
 from functools import partial

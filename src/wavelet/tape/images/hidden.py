@@ -4,8 +4,6 @@ Exposing a tensor replaces its memory, and keeps the tensor itself. So it keeps 
 writes, and the nodes that have saved it read the new memory. They see a write through ``.data`` as torch's would.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Iterator, Sequence

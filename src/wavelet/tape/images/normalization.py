@@ -3,8 +3,6 @@
 Each operator is computed at once. What is fused is the backward, as `normalization_nodes.py` explains.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

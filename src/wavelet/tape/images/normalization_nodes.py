@@ -6,8 +6,6 @@ still hidden in the backward, one kernel computes the gradients for those furthe
 Otherwise only the sum gets one, and each node does its own work.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

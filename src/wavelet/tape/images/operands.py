@@ -4,8 +4,6 @@ In a checkpointed block, each kernel converts ordinary images of any size. A ten
 forward and exposed in its recomputation, or the reverse, and both must save the same tensors.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 from weakref import WeakSet

@@ -1,7 +1,5 @@
 """How a hidden tensor was computed from the input of a normalization, so that later nodes need not save it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

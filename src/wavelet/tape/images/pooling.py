@@ -1,7 +1,5 @@
 """Max pooling that saves one byte for each result, where torch saves its input and eight bytes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """Runs torch's own operators on hidden tensors, if `wavelet.devices.convolutional.safe` lists them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The substitute for channels-last activations. `wavelet.tape.images.dispatch` gives it its operators."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

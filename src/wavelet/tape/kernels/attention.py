@@ -5,8 +5,6 @@ model is causal, about half of those are. Whether a call with dropout gets the k
 options, so that its mask does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import Any

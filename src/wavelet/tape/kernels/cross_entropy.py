@@ -4,8 +4,6 @@ The forward turns each logit into its derivative, in place. Under a frozen layer
 once, chunk by chunk, so that nothing as wide as the vocabulary is kept.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """The fast dropout. Its mask follows from the random state, the shape and the position, and from nothing else."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch import Tensor

@@ -4,8 +4,6 @@ One kernel serves float32, with AVX-512 on AMD processors and with AMX on Intel'
 processor that has no 16-bit arithmetic.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """``scaled_dot_product_attention`` on lazy tensors: by the kernel on packed rows, or else on dense values."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

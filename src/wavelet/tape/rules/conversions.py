@@ -1,7 +1,5 @@
 """Operators that keep each value in its place: casts, copies, dropout, and new tensors of the same form."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable
 from typing import Any

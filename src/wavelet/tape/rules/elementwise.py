@@ -3,8 +3,6 @@
 A mask can make a result known where an operand is not. For example, ``hidden * mask`` is an ordinary tensor.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """Indexing packed rows. An index of tokens selects rows, so that those which wait are computed only if selected."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """Joining and repeating the features of packed rows."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Linear layers, at which packing begins, and which compute only the rows that are needed."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from typing import Any, NamedTuple
 

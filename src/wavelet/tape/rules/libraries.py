@@ -1,7 +1,5 @@
 """Functions of other libraries whose contract treats each token by itself: quantized layers and TRL's fused head."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from typing import Any

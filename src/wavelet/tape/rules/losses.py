@@ -1,7 +1,5 @@
 """Cross-entropy, which needs only the tokens that have a label, and which can fuse with an output layer that waits."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

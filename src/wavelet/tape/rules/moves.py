@@ -1,7 +1,5 @@
 """Operators that only move dense entries, in any way. The same call moves their marks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Brings the operands of one call into the same form: as rows of the same tokens, or as dense values with marks."""
 
-from __future__ import annotations
-
 import functools
 import operator
 from collections.abc import Iterable, Sequence

@@ -3,8 +3,6 @@
 A sum of products is unknown if one of its terms is. A term is known if a factor is a zero that passes no gradient.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

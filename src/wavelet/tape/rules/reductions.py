@@ -3,8 +3,6 @@
 An entry of a dense result is unknown if any entry along those dimensions is, unless a softmax gives that one no weight.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

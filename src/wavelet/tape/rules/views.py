@@ -3,8 +3,6 @@
 Each rule first makes the view of a tensor without values, which gives torch's shape, strides and errors.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Decides where a comparison also runs its systems under bf16 autocast."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import torch

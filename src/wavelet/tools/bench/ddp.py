@@ -1,7 +1,5 @@
 """Builds the DistributedDataParallel baseline of every benchmark."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 from collections.abc import Callable

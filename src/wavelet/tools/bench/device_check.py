@@ -5,8 +5,6 @@ update, so that they differ only in the forward and the backward. Only the paper
 copy of the model and SGD with a learning rate of zero.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass

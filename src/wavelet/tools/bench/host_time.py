@@ -3,8 +3,6 @@
 The models have the depths of real ones and tiny widths, so their arithmetic takes next to no time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 This lets benchmarks and tests run several ranks over a slow network. It needs Linux and root.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import functools

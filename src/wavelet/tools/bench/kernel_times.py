@@ -1,7 +1,5 @@
 """Times each kernel that this machine would use beside torch's, on a typical layer: a forward and its backward."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A worker reads a pickled call from one line of standard input, and writes events
 After `pause` it waits for a line, which starts its next turn. Its last event is ``result`` or ``failed``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

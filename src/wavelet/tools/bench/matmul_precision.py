@@ -4,8 +4,6 @@ The setting hands float32 products to oneDNN, and allows it to round their opera
 round, and on AMD's processors it is much faster than MKL. So it belongs to the best loop that stock torch gives there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """Names the machine, the commit and the command of a result."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 import sys

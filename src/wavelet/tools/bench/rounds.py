@@ -4,8 +4,6 @@ A *system* is one of the compared ways to train, such as the plain loop, DDP, or
 *round*, every system runs once.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import tempfile

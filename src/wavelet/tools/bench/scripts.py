@@ -1,7 +1,5 @@
 """Gathers and prints results, for the commands and for the scripts in ``benchmarks/``."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -3,8 +3,6 @@
 The worker sends ``first_step``, pauses at ``ready`` after the warm-up, and sends ``progress`` during the timed batches.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import time

@@ -1,7 +1,5 @@
 """The systems that a benchmark compares, on one device or over ranks, and those that measure their speed limits."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ A `Results` holds all runs of one job under one allocator, and its ``plan`` hold
 `SystemRow` holds the medians of one system. ``over_ranks`` says that the benchmark ran on several ranks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from typing import Any

@@ -1,7 +1,5 @@
 """The round loop and the statistics of every benchmark: systems take turns, and are compared round by round."""
 
-from __future__ import annotations
-
 import contextlib
 import statistics
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence

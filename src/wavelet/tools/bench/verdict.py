@@ -4,8 +4,6 @@
 second, and the systems of the kind ``"waves"`` are Wavelet's.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

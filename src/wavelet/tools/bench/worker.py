@@ -1,7 +1,5 @@
 """The worker of every benchmark: a fresh process that calls one function with its task, and what all tasks share."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

@@ -1,7 +1,5 @@
 """What `wavelet advise` adds where bf16 is fast: the losses of its systems, and its advice on bf16 autocast."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager

@@ -1,7 +1,5 @@
 """`wavelet advise` under torchrun: measures the link, tries rules and strategies on the job, and recommends one."""
 
-from __future__ import annotations
-
 import gc
 import itertools
 import math

@@ -1,7 +1,5 @@
 """The `wavelet` program: it registers the commands, and turns their errors into messages and exit codes."""
 
-from __future__ import annotations
-
 import sys
 import traceback
 import warnings

@@ -3,8 +3,6 @@
 Without ``--device``, it runs on the CPU. ``--json`` names a file for the results, which ``--force`` may replace.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Sequence

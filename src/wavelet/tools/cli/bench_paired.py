@@ -1,7 +1,5 @@
 """The paired mode of `wavelet bench`, where systems take turns: for pretrained models, ``--rows`` and the demo."""
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """`wavelet bench --paper`: repeats the paper's experiments, and prints a table for each."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, replace

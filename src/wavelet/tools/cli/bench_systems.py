@@ -1,7 +1,5 @@
 """`wavelet bench` in fresh processes: compares the plain loop, DDP and Wavelet, on one rank or several."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Iterator, Sequence

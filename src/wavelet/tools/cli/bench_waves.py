@@ -1,10 +1,9 @@
 """`wavelet bench --demo-waves`: shows what the waves gain over a slow link, as a table and as timelines."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 import statistics
+from collections.abc import Iterator
 from dataclasses import asdict
 from typing import Any
 
@@ -44,7 +43,7 @@ def bench_waves(seed: int, rounds: int | None, target: JsonFile | None) -> None:
     _show_gains(found["systems"])
 
 
-def _advance(bar: Bar, num_rounds: int, turns: itertools.count[int], event: Event) -> None:
+def _advance(bar: Bar, num_rounds: int, turns: Iterator[int], event: Event) -> None:
     phase = f"round {event['round']} of {num_rounds}" if event["round"] else "warming up"
     bar.update(next(turns), phase, TITLES[event["system"]])
     if not bar.is_visible:

@@ -1,7 +1,5 @@
 """Prints which classes a classifier gets wrong."""
 
-from __future__ import annotations
-
 from wavelet._utils.text.tables import Table, ratio, show
 from wavelet._utils.text.terminal import printable
 from wavelet.jobs.confusions import ConfusionMatrix

@@ -1,7 +1,5 @@
 """Detects the closing of a Windows console, for which Python has no signal that would leave time to save."""
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import sys

@@ -1,7 +1,5 @@
 """Finds out what this machine offers Wavelet, for `wavelet doctor`."""
 
-from __future__ import annotations
-
 import functools
 import os
 import shutil

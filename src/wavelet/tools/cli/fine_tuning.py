@@ -1,7 +1,5 @@
 """The options with which a command takes a Hugging Face model as its job, and the summary of its data."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Callable, Collection

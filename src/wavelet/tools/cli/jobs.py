@@ -1,7 +1,5 @@
 """`wavelet jobs`: lists the built-in jobs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from wavelet._utils.text.tables import Table, count, show

@@ -1,7 +1,5 @@
 """`wavelet predict`, which labels texts or images with a trained model."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs a command under torchrun: sets up the process group, prints only on rank 0, and exits at once on failure."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

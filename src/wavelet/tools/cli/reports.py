@@ -1,7 +1,5 @@
 """Collects the data for the HTML reports and traces that the commands write."""
 
-from __future__ import annotations
-
 import copy
 import sys
 from collections.abc import Iterator, Sequence

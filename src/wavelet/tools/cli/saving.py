@@ -1,7 +1,5 @@
 """Saves and resumes the checkpoints of `wavelet train`."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 import warnings

@@ -1,7 +1,5 @@
 """Lists `wavelet run` among the commands. ``__main__`` bypasses this stub and calls ``integrations/launcher``."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Defers Ctrl-C, SIGTERM and SIGHUP in `wavelet train`, so that all ranks stop after one batch and can save there."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """`wavelet simulate`: simulates distributed training on a cluster described in a TOML file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

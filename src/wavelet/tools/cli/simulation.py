@@ -1,7 +1,5 @@
 """Runs the simulations of `wavelet simulate`, and prints and writes their results."""
 
-from __future__ import annotations
-
 import json
 import sys
 import tempfile

@@ -3,8 +3,6 @@
 A budget such as ``"2x"`` is a multiple of one wave's step memory, and an integer budget is a total in bytes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace

@@ -4,8 +4,6 @@
 timeline, and its ``schedule`` is the one that most batches ran.
 """
 
-from __future__ import annotations
-
 import json as json_format
 import math
 from typing import Any

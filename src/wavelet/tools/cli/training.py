@@ -1,7 +1,5 @@
 """Runs, times and evaluates one training run for the command line, and records its timeline on request."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections import Counter

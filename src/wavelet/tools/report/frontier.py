@@ -1,7 +1,5 @@
 """Plots throughput against step memory, with one point for each training configuration."""
 
-from __future__ import annotations
-
 import html
 from collections.abc import Sequence
 from dataclasses import dataclass

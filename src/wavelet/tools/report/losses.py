@@ -1,7 +1,5 @@
 """Plots the training loss of a run over its steps, with its validations."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ On a GPU, torch's native allocator keeps a pool for each stream. The host frees 
 the next batch on another stream, so a second stream hardly raises the allocated peak, but does raise the reserved peak.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Renders the report of a plan or a run as one HTML file that works offline."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

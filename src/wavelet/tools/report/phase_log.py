@@ -3,8 +3,6 @@
 A *phase* is slow work other than the training steps themselves, such as loading the model or checking a loss.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext

@@ -5,8 +5,6 @@ An `Outcome` is one strategy's simulated result on one cluster. Its ``seconds`` 
 the plain loop's, and ``of_weights`` says that the strategy exchanges weights instead of gradients.
 """
 
-from __future__ import annotations
-
 import html
 import math
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Defines the colours, fonts and axes of the reports' figures, for light and dark mode."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

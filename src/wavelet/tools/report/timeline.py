@@ -5,8 +5,6 @@ The model runs as a sequence of *blocks*, and a forward may wait for free memory
 each block of the forward (``rising``) and of the backward (``falling``).
 """
 
-from __future__ import annotations
-
 import html
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence

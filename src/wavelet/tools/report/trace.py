@@ -1,7 +1,5 @@
 """Exports a timeline as a trace for Perfetto (https://ui.perfetto.dev) and chrome://tracing."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Records and plots the allocated memory and the busy cores over time, for one wave and for two."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Cuts a model into blocks, the consecutive parts of its forward, from the module calls recorded in one step."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

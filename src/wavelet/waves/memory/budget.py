@@ -1,7 +1,5 @@
 """Parses a memory budget, which is a number of bytes or a multiple of one wave's step memory."""
 
-from __future__ import annotations
-
 import logging
 import math
 from dataclasses import dataclass

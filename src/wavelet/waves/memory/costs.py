@@ -5,8 +5,6 @@ earlier backwards must be before a forward starts each block. `Contention` is th
 another wave runs.
 """
 
-from __future__ import annotations
-
 from wavelet.waves.memory.interlock import Chain, Interlock
 from wavelet.waves.memory.profile import NO_CONTENTION, Contention, Profile
 from wavelet.waves.memory.seconds import seconds_per_batch

@@ -4,8 +4,6 @@ Autograd runs the nodes of a graph from the newest to the oldest. So when the gr
 everything that the forward did after that block had started has been differentiated and released.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager, nullcontext

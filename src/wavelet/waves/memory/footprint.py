@@ -9,8 +9,6 @@ For example, ids of shape (4, 100) were measured at 10 MB. That bounds (8, 100) 
 by 10 MB.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import astuple, dataclass, field

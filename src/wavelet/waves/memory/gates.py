@@ -4,8 +4,6 @@ A *gate* is the start of a block at which a forward may have to wait. A batch's 
 then the number of blocks that its backward has finished, and one more than all blocks after its update.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Records the bytes that torch allocates between marks, from its profiler or from a GPU allocator's counts."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress

@@ -6,8 +6,6 @@ turn is done. Entry j of the table holds, for the start of block j of batch n, t
 must have reached.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise, product

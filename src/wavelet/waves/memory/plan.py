@@ -1,7 +1,5 @@
 """Makes, stores and prints plans for a memory budget: the number of waves and the points at which a forward waits."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Mapping

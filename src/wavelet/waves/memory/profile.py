@@ -1,7 +1,5 @@
 """The profile of a training step: the memory of each block of the model, and its time for each number of waves."""
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import math

@@ -4,8 +4,6 @@ Both recorders are `Watcher` objects, whose methods are called as the step advan
 forward, and ``left`` with the ``position``, which is the number of blocks that the backward has finished.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager

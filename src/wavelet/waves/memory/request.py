@@ -1,7 +1,5 @@
 """Validates and holds the engine's memory arguments: ``budget``, ``blocks`` and ``plan``."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ A batch's *position* is the number of blocks that its backward has finished. The
 block, with the positions that the earlier batches must reach before a forward starts that block.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import accumulate, product
 

@@ -1,7 +1,5 @@
 """Predicts the time per batch by simulating the forwards, backwards and updates of the waves under an interlock."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

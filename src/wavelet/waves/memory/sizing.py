@@ -7,8 +7,6 @@ last two measurements.
 For example, 1 and 4 samples take 30 and 60 MB. The line puts 16 at 180 MB, so they are not measured within 100 MB.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections.abc import Callable, Iterator

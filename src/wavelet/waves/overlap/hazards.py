@@ -11,8 +11,6 @@ No call of torch's shows a write to a NumPy array, or to a variable that a gradi
 such an array or such a hook runs alone.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial

@@ -8,8 +8,6 @@ the backward, which therefore frees the memory sooner. If it must wait for the b
 For example, with a peak of 100 MiB a forward that is about to hold 60 goes on once the backward holds at most 55.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence

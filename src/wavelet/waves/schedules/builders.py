@@ -1,7 +1,5 @@
 """Builds the schedules of the default, synchronous rule, which run on the user's own model."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Literal

@@ -1,7 +1,5 @@
 """What a schedule says about each optimization: that it is on, or why it is off and what would change that."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -1,7 +1,5 @@
 """Defines a schedule and its actions, and the rules without which a gradient is lost or doubled, or a wave hangs."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 

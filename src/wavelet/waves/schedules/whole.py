@@ -1,7 +1,5 @@
 """Describes a batch whose code has run once, on optimized models."""
 
-from __future__ import annotations
-
 from wavelet.tape.savings import Savings
 from wavelet.waves.schedules.optimizations import Optimization
 from wavelet.waves.schedules.schedule import Schedule

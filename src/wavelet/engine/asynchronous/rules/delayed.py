@@ -5,8 +5,6 @@ the quadratic loss ½λx², SGD converges if and only if ηλ < 2·sin(π/(2(2d+
 = 1, 2, 3 and 4 (Yu, Chen, Poor 2024, discrete form).
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

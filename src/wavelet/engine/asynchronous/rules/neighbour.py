@@ -4,8 +4,6 @@ This is the rule of the Wavelet paper (MLSys 2021), section on tick-tock data pa
 rate η and no weight decay this is Φₙ = Φₙ₋₁ − (η/K)·ḡₙ with batch n evaluated at Φₙ₋ₖ.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any
 

@@ -6,8 +6,6 @@ the next weights: one step from θ and a copy of s, with the mean gradient of th
 real step, with the mean of the whole round.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Sequence
 from typing import Any

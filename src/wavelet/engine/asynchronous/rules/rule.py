@@ -1,7 +1,5 @@
 """The base class of the asynchronous update rules, which turn the waves' gradients into optimizer steps."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, ClassVar

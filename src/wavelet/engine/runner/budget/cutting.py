@@ -1,7 +1,5 @@
 """Cutting the microbatches that the cost model has chosen into smaller ones, which fit a budget."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

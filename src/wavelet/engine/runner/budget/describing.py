@@ -1,7 +1,5 @@
 """Builds the `BudgetError` for a batch that does not fit."""
 
-from __future__ import annotations
-
 from wavelet.engine.runner.budget.resting import Resting
 from wavelet.microbatches.split import Split
 from wavelet.waves.memory.costs import one_wave_bytes

@@ -11,8 +11,6 @@ For example, ids of shape (32, 100) must fit into 100 MB. One sample takes 20 MB
 They are cut into groups of at most five.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections.abc import Callable, Sequence

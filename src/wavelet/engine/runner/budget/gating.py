@@ -5,8 +5,6 @@ A forward has a gate before each block of the model. It passes once the backward
 first half at once, and then each further block when the first backward has left one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field

@@ -8,8 +8,6 @@ For example, a language model under a loss that ranks 64 texts returns logits of
 exceed the budget. It is refused, and its backbone runs as microbatches, whose outputs are (64, 100, 768).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import replace

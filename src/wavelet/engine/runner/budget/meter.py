@@ -5,8 +5,6 @@ rank, DDP is bypassed, and gradient hooks are off. Each trained parameter has a 
 only activations and temporaries are measured.
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress

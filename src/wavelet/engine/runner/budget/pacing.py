@@ -4,8 +4,6 @@ For example, two microbatches of 220 MB have a room of 400 MB. The second forwar
 on as the first backward frees. With a room of 250 MB they would wait so much that they get one wave.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import lru_cache, partial
 from itertools import pairwise

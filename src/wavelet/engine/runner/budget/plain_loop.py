@@ -4,8 +4,6 @@ For example, the plain loop takes 300 MB for a batch. With room for 1 GB, the ba
 MB it need not be split, but the way in which it runs is measured. With 200 MB it needs microbatches or recomputation.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import partial

@@ -12,8 +12,6 @@ For example, a budget of 1,000 MB with 600 MB resting leaves 400 MB. A microbatc
 cut into two of 220 MB. The second forward then runs until it holds 180 MB, and goes on as the first backward frees.
 """
 
-from __future__ import annotations
-
 import gc
 import math
 import traceback

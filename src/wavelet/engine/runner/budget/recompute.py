@@ -4,8 +4,6 @@ The blocks are found by the model's structure. For example, in ``encoder.layer``
 layers, each layer is a block. In a ResNet the lists of residual blocks are stages, and each residual block is one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial, wraps

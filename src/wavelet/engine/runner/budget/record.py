@@ -1,7 +1,5 @@
 """Keeping `engine.plan` up to date: it describes the batch that has taken the most memory so far."""
 
-from __future__ import annotations
-
 import mmap
 from dataclasses import replace
 from functools import reduce

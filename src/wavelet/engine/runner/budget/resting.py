@@ -1,7 +1,5 @@
 """Counts the memory that is held besides activations. Before the first update some of it is estimated."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import torch

@@ -3,8 +3,6 @@
 For example, a budget of 1,000 MB with 590 MB resting and a batch of 5 MB leaves 400 MB.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from dataclasses import replace

@@ -7,8 +7,6 @@ is measured at its own size, unless fewer samples show that it is far below or a
 during a measurement those modules return outputs of the right size without computing all of their microbatches.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

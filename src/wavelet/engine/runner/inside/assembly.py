@@ -12,8 +12,6 @@ For example, a call has 8 texts that are padded to 20 tokens, and returns (8, 20
 trimmed to 12 tokens and returns (2, 12, 16). Its placement has the axis 1, so it is written to ``[[2, 5], :12]``.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence

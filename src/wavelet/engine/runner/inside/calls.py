@@ -12,8 +12,6 @@ trimmed and the longer of its texts has 12 tokens, the padded tensors are cut to
 (2, 12).
 """
 
-from __future__ import annotations
-
 import enum
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence

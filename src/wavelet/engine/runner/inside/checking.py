@@ -7,8 +7,6 @@ and (3, 40). The hidden states have the shapes (4, 40, 384), (1, 6, 384) and (3,
 and along their second dimension.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial

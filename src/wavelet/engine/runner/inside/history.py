@@ -1,7 +1,5 @@
 """What is known about running the modules of a model as microbatches, under one kind of batch."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field

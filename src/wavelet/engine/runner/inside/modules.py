@@ -11,8 +11,6 @@ For example, a contrastive loss calls ``model.encoder`` on 256 texts, and compar
 (256, 256). The encoder runs as eight microbatches of 32 texts, and only the embeddings stay in memory.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager

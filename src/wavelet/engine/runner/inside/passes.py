@@ -12,8 +12,6 @@ For example, an encoder gets ids of shape (64, 20) and returns (64, 16) for a co
 each repeated microbatch takes its (16, 16).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass

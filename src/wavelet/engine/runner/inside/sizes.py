@@ -1,7 +1,5 @@
 """Chooses the microbatches of a module call: the cost model groups the samples, and the groups are cut to fit."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from functools import partial
 

@@ -4,8 +4,6 @@ If a forward fails, the later batches do not start, and the earlier ones still c
 spoiled.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from functools import partial

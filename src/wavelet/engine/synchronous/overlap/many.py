@@ -1,7 +1,5 @@
 """Running the batches of one `step_many` or `backward_many`: together where they can overlap, and otherwise alone."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any

@@ -7,8 +7,6 @@
    microbatches inside each FSDP unit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 

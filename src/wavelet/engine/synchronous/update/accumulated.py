@@ -1,7 +1,5 @@
 """The batches that ``engine.step`` has accumulated for the next update, and how much each counts, also among ranks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any

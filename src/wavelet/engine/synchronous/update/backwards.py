@@ -1,7 +1,5 @@
 """``engine.backward``: adding a batch's gradient to ``.grad``, for an update that the user's own loop makes."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The closure through which an optimizer such as L-BFGS evaluates the loss."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

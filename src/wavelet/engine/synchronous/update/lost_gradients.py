@@ -7,8 +7,6 @@ A gradient that was zeroed in place shows only in its values. Reading those is s
 read after a gradient was lost, and at growing intervals: on a GPU only in loops that keep their ``.grad`` tensors.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

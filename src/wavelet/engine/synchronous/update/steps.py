@@ -1,7 +1,5 @@
 """``engine.step``: accumulates the gradients of an update's batches, and then updates the weights."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

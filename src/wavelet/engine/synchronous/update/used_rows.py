@@ -7,8 +7,6 @@ where the dense one would read and write the weights, the gradient and both mome
 the two differ, since that spoils all weights but the unused rows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple

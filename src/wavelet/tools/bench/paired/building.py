@@ -1,7 +1,5 @@
 """Builds a named loop for a job."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any

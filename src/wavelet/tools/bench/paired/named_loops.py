@@ -3,8 +3,6 @@
 The command's help lists their names, so this file must not import torch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal

@@ -3,8 +3,6 @@
 A *row* is one of the compared loops in `LOOPS`, and has a process of its own.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace

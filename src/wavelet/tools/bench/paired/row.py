@@ -3,8 +3,6 @@
 This file also finds the speed limit, from a job's useful FLOPs and the machine's rate of matrix products.
 """
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """What a user can do against padding without Wavelet: divide each batch into trimmed parts with the same gradient."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace

@@ -3,8 +3,6 @@
 A *row* is one of the compared loops. The typed dictionaries here are written to the JSON file, so their keys must stay.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from statistics import geometric_mean, median
 from typing import NamedTuple, TypedDict

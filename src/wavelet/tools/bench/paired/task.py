@@ -1,7 +1,5 @@
 """The task that the process of a row receives, and what it sends back. A *row* is one of the compared loops."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TypedDict
 

@@ -1,7 +1,5 @@
 """The paper's first experiment: overlapped accumulation and the paper's rule against plain data parallelism."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import ExitStack, nullcontext
 from functools import partial

@@ -1,7 +1,5 @@
 """Times the systems of one of the paper's experiments in turn, on all ranks together."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 

@@ -4,8 +4,6 @@ In the paper, each rank has a batch of its own, and all load one partition after
 left where they are, that is how FSDP2 runs, so Wavelet runs over FSDP2 and is compared with FSDP2 alone too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from itertools import accumulate

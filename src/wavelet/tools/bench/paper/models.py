@@ -1,7 +1,5 @@
 """The paper's models with random weights, each as a sequence of units at which it can be partitioned."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Estimates on the meta device how much GPU memory an experiment needs. No GPU has confirmed the figures."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import NamedTuple
 

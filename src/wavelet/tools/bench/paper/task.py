@@ -1,7 +1,5 @@
 """Runs one experiment of the Wavelet paper (Wang et al., MLSys 2021) on one model, with a process for each rank."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """The measurement of `wavelet bench --demo-waves`: four systems take turns on the same batches, on two ranks."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ completion is held back, until the rank's one queue would have sent its bytes at
 the real transfer has ended, which is when both ranks have joined it.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """What the systems need of the link between two ranks, and how its rate is matched to the time of a batch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """The systems that take turns on two ranks: tuned DDP and the forms of the waves."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 import statistics

@@ -1,7 +1,5 @@
 """Measures when a rank computes and when its link sends, in the same way for every system, and draws both as text."""
 
-from __future__ import annotations
-
 import bisect
 import itertools
 import time
