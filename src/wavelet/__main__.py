@@ -1,7 +1,9 @@
 """The command `wavelet`, also `python -m wavelet`."""
 
-import gc
+import atexit
+import os
 import sys
+from contextlib import ExitStack
 
 
 def main() -> None:
@@ -11,6 +13,8 @@ def main() -> None:
 
         launch(sys.argv[2:])
         return
+    last_actions = ExitStack()
+    atexit.register(last_actions.close)  # Python calls the functions that are registered later before this one.
     try:
         import rich  # noqa: F401
         import typer  # noqa: F401
@@ -23,7 +27,8 @@ def main() -> None:
     # Collecting the objects of torch and transformers at exit takes a second. A command without --data may have run a
     # job file, whose objects must be finalized as usual.
     if any(argument.partition("=")[0] == "--data" for argument in sys.argv):
-        gc.freeze()
+        print(end="", flush=True)
+        last_actions.callback(os._exit, code)
     sys.exit(code)
 
 

@@ -407,7 +407,7 @@ def test_what_the_kernel_would_misread_is_left_to_torch(change):
     assert Arguments.if_supported((), usual | UNSUPPORTED[change]) is None
 
 
-@pytest.mark.filterwarnings("ignore:`torch.jit.script` is deprecated")
+@pytest.mark.filterwarnings("ignore:`torch.jit:DeprecationWarning")
 def test_forward_mode_derivatives_are_left_to_torch():
     tensor = ones(1, 1, 2, 2)
     with torch.autograd.forward_ad.dual_level():

@@ -9,6 +9,7 @@ from torch import nn
 
 import wavelet
 from tests.support.models import batches, loss, mlp
+from tests.support.torch_versions import needs_torchscript
 
 
 def make(model=None, optimizer=None, loss_function=loss, **options):
@@ -148,7 +149,7 @@ def test_nothing_to_train():
         make(mlp(depth=1).requires_grad_(False))
 
 
-@pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="this torch no longer scripts modules")
+@needs_torchscript
 @pytest.mark.filterwarnings("ignore:`torch.jit:DeprecationWarning")
 @pytest.mark.usefixtures("on_replicas")
 def test_a_scripted_module():

@@ -16,6 +16,7 @@ from torch.optim.swa_utils import AveragedModel
 
 import wavelet
 from tests.support.texts import Text, classify, logits, schedule_as_large, texts
+from tests.support.torch_versions import HAS_TORCHSCRIPT
 from wavelet.exchange import AllReduce
 from wavelet.exchange.sync import rows
 from wavelet.exchange.transport import halves
@@ -426,7 +427,7 @@ class AfterUpdate(WithoutOptimizations):
         return {**super().options(), "after_update": lambda model: model.words.weight.data.mul_(0.9)}
 
 
-class Scripted(Images):
+class Scripted(Images, is_compared=HAS_TORCHSCRIPT):
     verify = Usual.verify
 
     def make_model(self):

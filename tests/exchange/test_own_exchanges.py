@@ -46,7 +46,7 @@ def test_each_callback_and_its_method_reach_each_other(name):
     results = [getattr(runtime, method)(*arguments), getattr(Setting.of(runtime), name)(*arguments)]
     assert [each for each, callback in callbacks.items() if callback.called] == [name]
     assert callbacks[name].call_args_list == [mock.call(*arguments)] * 2
-    returns = inspect.signature(getattr(ExchangeRuntime, method)).return_annotation != "None"
+    returns = inspect.signature(getattr(ExchangeRuntime, method)).return_annotation is not None
     assert results == [callbacks[name].return_value if returns else None] * 2
 
 

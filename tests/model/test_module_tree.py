@@ -5,6 +5,7 @@ import torch
 from torch import nn
 from torch.nn.utils import parametrize
 
+from tests.support.torch_versions import needs_torchscript
 from wavelet.model.module_tree import ModuleTree
 from wavelet.model.snapshot import Snapshot
 
@@ -89,7 +90,8 @@ def test_an_unchanged_model_is_not_walked_again(monkeypatch):
     assert tree.contents() is contents
 
 
-@pytest.mark.filterwarnings("ignore:`torch.jit.script` is deprecated")
+@needs_torchscript
+@pytest.mark.filterwarnings("ignore:`torch.jit:DeprecationWarning")
 def test_a_scripted_module_is_followed_too():
     root = nn.Sequential(torch.jit.script(nn.Linear(2, 2)))
     tree = ModuleTree(root)

@@ -9,6 +9,7 @@ if [ ! -e "$cpython/python.exe" ]; then
   fetch_python win-64 "$cpython"
   rm -rf "${cpython:?}/lib"  # it holds only pip, and Wine, which ignores case, could take it for Lib
 fi
+rm -f "$cpython/DLLs/_wmi.pyd"  # it needs a function that Wine 8 lacks, and the module `platform` can do without it
 
 # Extensions in Rust, such as safetensors, draw random bytes from a DLL that Wine 8 lacks. This one passes the call on.
 zig=(.venv/bin/python -m ziglang)

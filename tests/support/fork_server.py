@@ -111,6 +111,7 @@ def call(function, arguments):
 if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the processes; the server ends when they do
     gc.freeze()
+    atexit.register(gc.unfreeze)  # or Triton reports its objects as leaks in a process that runs to its end
     gc.enable()
     (work, *place), files = watched(forks(socket.socket(fileno=int(sys.argv[1]))))
     begin(*place, files)

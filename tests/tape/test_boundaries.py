@@ -8,6 +8,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import wavelet
+from tests.support.torch_versions import needs_torchscript
 
 from .models import IDS, MASK, Encoder, assert_close, assert_same, gradients, of_all, of_real, run, update
 
@@ -19,6 +20,20 @@ class Reversed(torch.autograd.Function):
 
 def test_a_custom_function_passes_its_gradient_on():
     assert_same(lambda model: gradients(model, of_real(Reversed.apply(run(model)))), replays=True)
+
+
+reverse = Reversed.apply
+
+
+def test_an_apply_in_a_global_variable_passes_its_gradient_on():
+    assert_same(lambda model: gradients(model, of_real(reverse(run(model)))), replays=True)
+
+
+def test_an_unseen_function_is_refused_before_a_partial_backward_can_lose_its_gradient():
+    unseen_apply = vars(torch._C._FunctionBase)["apply"].__get__(None, Reversed)
+    hidden = run(wavelet.optimize(Encoder()))
+    with pytest.raises(wavelet.LazyTensorError, match=r"without Wavelet's knowledge.*skip=False"):
+        unseen_apply(hidden)
 
 
 def test_an_apply_that_was_bound_before_the_patch_loses_no_gradient(apply=Reversed.apply):
@@ -67,7 +82,7 @@ def test_full_backward_hooks_see_torchs_gradients():
 
 
 @pytest.mark.filterwarnings("ignore:`torch.jit.*:DeprecationWarning")
-@pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="torch 2.16 cannot script a module")
+@needs_torchscript
 def test_torchscript_gets_true_tensors():
     def program(model):
         unit = torch.jit.CompilationUnit("def pool(hidden):\n    return hidden.sin().mean()\n")

@@ -1,13 +1,16 @@
 """The base class of the tensors that stand for another, and the calls that get the true tensor in their place."""
 
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.overrides import enable_reentrant_dispatch
 
-from wavelet._utils._torch.ambient import never_compiled
+from wavelet._utils._torch.ambient import is_in_function, never_compiled
+from wavelet._utils._torch.interception import without_modes
+from wavelet._utils._torch.tensors import is_held_by_torch
 from wavelet.tape.errors import LazyTensorError
 from wavelet.tape.savings import name_of
 
@@ -22,6 +25,7 @@ class Substitute(Tensor):
     """
 
     switch = "skip=False"
+    _refuses_gradient = False
     __setattr__ = object.__setattr__  # the patched one is slower, and ``__torch_function__`` sees an assignment here
 
     def plain(self, cause: Any) -> Tensor:
@@ -30,6 +34,23 @@ class Substitute(Tensor):
         ``cause`` is the operator that needs it, or a text.
         """
         raise NotImplementedError
+
+    def _refuse_unseen_use(self) -> None:
+        """Code that has taken this object unseen would send a gradient to it, where that would be lost.
+
+        A hook notices that in a whole backward. ``torch.autograd.grad`` would skip the hook, so a custom function is
+        already refused in its forward.
+        """
+        if self._refuses_gradient and not is_in_function():
+            return
+        with without_modes():
+            if not self.requires_grad or self.is_inference():
+                return
+            if is_in_function() and is_held_by_torch(self):
+                _refuse(self.switch)
+            if not self._refuses_gradient:
+                self._refuses_gradient = True
+                Tensor.register_hook(self, partial(_refuse, self.switch))  # type: ignore[no-untyped-call]
 
     @classmethod
     @never_compiled(callees_too=True)
@@ -44,6 +65,11 @@ class Substitute(Tensor):
             cause = f"C++ code passes an activation to {name_of(func)} and needs its gradient"
             raise LazyTensorError(cause, cls.switch)
         return result
+
+
+def _refuse(switch: str, _gradient: Tensor | None = None) -> None:
+    cause = "a custom autograd function or C++ code has taken an activation without Wavelet's knowledge"
+    raise LazyTensorError(cause, switch)
 
 
 def _has_derivative(func: Any, result: Any) -> bool:

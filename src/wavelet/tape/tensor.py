@@ -6,8 +6,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from wavelet._utils._torch.tensors import version_of, without_subclass_overrides, wrapper_of
-from wavelet.tape.errors import LazyTensorError
+from wavelet._utils._torch.tensors import version_of, wrapper_of
 from wavelet.tape.forward import here
 from wavelet.tape.parts import KnownPart
 from wavelet.tape.strides import copy_with_strides
@@ -93,7 +92,7 @@ class LazyTensor(Substitute):
         assert value is not None
         if tensor.settled_version is None:
             tensor.settled_version = version_of(value)
-            tensor._refuse_own_gradient()
+        tensor._refuse_unseen_use()
         return value
 
     def _settle(self, cause: Any) -> None:
@@ -106,12 +105,6 @@ class LazyTensor(Substitute):
             self.become(part.after_replay(), Tape(self.tape.forward), Cell(value))
         else:
             self.tape.current().replay(cause)
-
-    def _refuse_own_gradient(self) -> None:
-        """A gradient reaches this object itself only through code that has taken it unseen, and would be lost."""
-        with without_subclass_overrides():
-            if self.requires_grad and not self.is_inference():
-                self.register_hook(_refuse_gradient)  # type: ignore[no-untyped-call]
 
     # Models ask for these more often than they compute, so they do not go through ``__torch_function__``.
 
@@ -136,7 +129,3 @@ class LazyTensor(Substitute):
 
     def __hash__(self) -> int:
         return id(self)
-
-
-def _refuse_gradient(_: Tensor) -> None:
-    raise LazyTensorError("a custom autograd function or C++ code has taken an activation without Wavelet's knowledge")

@@ -17,6 +17,7 @@ import wavelet
 from tests.engine.test_evaluator import convolutional, images
 from tests.integrations.compare import reset_accelerate
 from tests.support.texts import Text, classify, logits, next_token, pooled, texts
+from tests.support.torch_versions import needs_torchscript
 from wavelet.devices.allocator import pool_in_use
 from wavelet.tape.tensor import LazyTensor
 
@@ -219,6 +220,7 @@ class Recurrent(nn.Module):
         return self.lstm(self.linear(x))[0]
 
 
+@needs_torchscript
 @pytest.mark.parametrize("way", ["script", "trace"])
 def test_torchscript_may_be_the_first_to_call_a_model(way):
     model, x = Recurrent().eval(), torch.ones(3, 2, 4)

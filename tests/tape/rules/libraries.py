@@ -39,7 +39,7 @@ def _autograd_function(qualified_name, compute):
 
     members = {"forward": staticmethod(forward), "backward": staticmethod(backward)}
     function = _named(qualified_name, torch.autograd.Function, **members)
-    return function.apply
+    return lambda *args: function.apply(*args)  # noqa: PLW0108  # The libraries look it up at each call too.
 
 
 def _own(result):

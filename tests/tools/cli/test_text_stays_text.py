@@ -116,13 +116,10 @@ def test_cut_validation_texts_are_counted_apart(capsys):
 def test_the_process_of_predict_writes_all_rows_before_its_quick_exit():
     save_classifier("model", ["no", "yes"])
     write("a.csv", "text", [[f"oak {number}"] for number in range(40)])
-    program = (
-        "import atexit, gc, wavelet.__main__ as m; atexit.register(lambda: print(gc.get_freeze_count())); m.main()"
-    )
+    program = "import atexit, wavelet.__main__ as m; atexit.register(print, 'taken apart'); m.main()"
     printed = subprocess.check_output([sys.executable, "-c", program, "predict", "model", "--data", "a.csv"], text=True)
-    *rows, num_frozen = printed.splitlines()
-    assert sum("oak" in row for row in rows) == 40
-    assert int(num_frozen) > 0
+    assert sum("oak" in row for row in printed.splitlines()) == 40
+    assert "taken apart" not in printed
 
 
 @pytest.mark.parametrize("separator", ["\t", ";", " | "])

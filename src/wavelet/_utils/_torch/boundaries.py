@@ -1,13 +1,15 @@
 """Intercepts the calls that take tensors past ``__torch_function__``, and the calls of modules."""
 
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
+from types import BuiltinMethodType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.autograd.function import Function, _SingleLevelFunction
+from torch.autograd.function import Function, FunctionMeta, _SingleLevelFunction
 from torch.nn.parallel import distributed
 from torch.utils import _pytree, checkpoint
 
@@ -65,6 +67,9 @@ class Interceptors(NamedTuple):
             return self.function(original.__get__(None, function), function, args, kwargs)
 
         lend_attribute(stack, owner, "apply", classmethod(apply))
+        if not _APPLY_IS_IN_PYTHON:
+            for module, name, function in _stored_applies():
+                lend_attribute(stack, module, name, MethodType(apply, function))
 
     def _intercept_scripts(self, stack: ExitStack, kind: type) -> None:
         original = vars(kind)["__call__"]
@@ -111,6 +116,17 @@ class Interceptors(NamedTuple):
             return original(wrapper, output)
 
         lend_attribute(stack, distributed.DistributedDataParallel, "_post_forward", post_forward)
+
+
+def _stored_applies() -> list[tuple[ModuleType, str, type]]:
+    """Return the module, the name and the custom function of each global such as ``rounded = Round.apply``."""
+    modules = [module for module in list(sys.modules.values()) if type(module) is ModuleType]
+    return [
+        (module, name, value.__self__)
+        for module in modules
+        for name, value in list(vars(module).items())
+        if type(value) is BuiltinMethodType and isinstance(value.__self__, FunctionMeta) and value.__name__ == "apply"
+    ]
 
 
 def tensors_for_ddp(output: Any) -> list[Tensor]:

@@ -57,6 +57,11 @@ def version_of(tensor: Tensor) -> int:
     return 0 if tensor.is_inference() else tensor._version
 
 
+def is_held_by_torch(tensor: Tensor) -> bool:
+    """Whether more than its Python object refers to a tensor, as an edge of a graph does to a leaf."""
+    return bool(tensor._use_count() > 1)  # type: ignore[attr-defined]
+
+
 def base_of(tensor: Tensor) -> Tensor | None:
     """Return the tensor that this one is a view of."""
     return tensor._base

@@ -37,7 +37,9 @@ def run_script(script: str, arguments: Sequence[str]) -> None:
     namespace = _become_main([script, *arguments], path.resolve().parent)
     is_compiled = path.suffix == ".pyc"
     loader = (SourcelessFileLoader if is_compiled else SourceFileLoader)("__main__", str(path))
-    namespace.update(__file__=str(path), __cached__=None, __loader__=loader)
+    namespace.update(__file__=str(path), __loader__=loader)
+    if sys.version_info < (3, 15):
+        namespace.update(__cached__=None)
     code = loader.get_code("__main__") if is_compiled else compile(path.read_bytes(), path, "exec", dont_inherit=True)
     assert code is not None
     exec(code, namespace)

@@ -9,7 +9,6 @@ from wavelet._utils._torch.interception import without_modes
 from wavelet._utils._torch.tensors import wrapper_of
 from wavelet.devices.convolutional.calls import has_image_dtype
 from wavelet.devices.convolutional.strides import has_usual_strides
-from wavelet.tape.errors import LazyTensorError
 from wavelet.tape.images.hidden import HiddenImages
 from wavelet.tape.substitute import Substitute
 
@@ -23,7 +22,6 @@ class ImageTensor(Substitute):
 
     switch = "channels_last=False, fast_convolutions=False"
     state: HiddenImages
-    _refuses_gradient = False
 
     @classmethod
     def of(cls, state: HiddenImages) -> ImageTensor:
@@ -36,12 +34,7 @@ class ImageTensor(Substitute):
         return images
 
     def plain(self, cause: Any) -> Tensor:
-        if not self._refuses_gradient:
-            # A gradient reaches this object itself only through code that has taken it unseen, and would be lost.
-            self._refuses_gradient = True
-            with without_modes():
-                if self.requires_grad and not self.is_inference():
-                    Tensor.register_hook(self, _refuse_gradient)  # type: ignore[no-untyped-call]
+        self._refuse_unseen_use()
         return self.state.expose()
 
     # Models ask for these about as often as they compute, so they do not go through ``__torch_function__``.
@@ -76,8 +69,3 @@ def hide(values: Tensor, *, is_converted: bool, is_saved: bool = False) -> Tenso
 def has_two_layouts(shape: torch.Size) -> bool:
     """Whether this is the shape of images whose elements have another order in channels-last."""
     return len(shape) == 4 and shape[0] > 0 and shape[1] > 1 and shape[2] * shape[3] > 1
-
-
-def _refuse_gradient(_: Tensor) -> None:
-    cause = "a custom autograd function or C++ code has taken an activation without Wavelet's knowledge"
-    raise LazyTensorError(cause, ImageTensor.switch)
