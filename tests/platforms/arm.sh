@@ -7,14 +7,14 @@ torch=torch==2.10.0  # the later ones in the package index come with gigabytes o
 
 require qemu-aarch64-static qemu-user-static
 if [ ! -e "$cpython/bin/python" ]; then
-  # With its state in this folder, apt downloads the C library for Arm and changes nothing in the system.
+  # With its state in this folder, apt downloads the C and C++ libraries for Arm and changes nothing in the system.
   state=$environment/apt
   mkdir -p "$state/lists/partial" "$state/archives/partial"
   touch "$state/status"
   for_arm=(-qq -o APT::Architecture=arm64 -o APT::Architectures=arm64)
   for_arm+=(-o "Dir::State=$state" -o "Dir::State::status=$state/status" -o "Dir::Cache=$state")
   apt-get "${for_arm[@]}" update
-  apt-get "${for_arm[@]}" install --download-only --no-install-recommends libc6
+  apt-get "${for_arm[@]}" install --download-only --no-install-recommends libstdc++6
   for package in "$state"/archives/*.deb; do dpkg-deb --extract "$package" "$root"; done
   fetch_python linux-aarch64 "$cpython"
 fi
