@@ -68,7 +68,7 @@ class Substitute(Tensor):
 
 
 def _refuse(switch: str, _gradient: Tensor | None = None) -> None:
-    cause = "a custom autograd function or C++ code has taken an activation without Wavelet's knowledge"
+    cause = "C++ code, or a custom function's stored `apply`, has taken an activation without Wavelet's knowledge"
     raise LazyTensorError(cause, switch)
 
 

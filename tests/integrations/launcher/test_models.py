@@ -220,6 +220,25 @@ class Recurrent(nn.Module):
         return self.lstm(self.linear(x))[0]
 
 
+def test_a_model_may_store_the_apply_of_a_custom_function_before_the_first_call():
+    class Reversed(torch.autograd.Function):
+        forward = staticmethod(lambda ctx, values: values.clone())
+        backward = staticmethod(lambda ctx, gradient: -gradient)
+
+    def gradients():
+        torch.manual_seed(0)
+        model, reverse, kinds = Text().eval(), Reversed.apply, set()
+        first = next(layer for layer in model.modules() if isinstance(layer, nn.Linear))
+        first.register_forward_hook(lambda _, __, output: kinds.add(type(output)) or reverse(output))
+        return torch.autograd.grad(next_token(model, texts(0)), first.weight), kinds
+
+    wanted, _ = gradients()
+    with wavelet.patch():
+        found, kinds = gradients()
+    assert LazyTensor in kinds
+    torch.testing.assert_close(found, wanted)
+
+
 @needs_torchscript
 @pytest.mark.parametrize("way", ["script", "trace"])
 def test_torchscript_may_be_the_first_to_call_a_model(way):

@@ -116,8 +116,15 @@ MUTANTS = [
     mutant(
         "lost-gradient",
         "substitute",
-        "raise LazyTensorError",
-        "LazyTensorError",
+        "raise LazyTensorError(cause, cls.switch)",
+        "pass",
         "test_boundaries.py::test_a_transform_of_an_output_that_would_lose_its_gradient_is_refused",
+    ),
+    mutant(
+        "unseen-function",
+        "substitute",
+        "is_in_function() and is_held_by_torch(self)",
+        "False",
+        "test_boundaries.py::test_an_unseen_function_is_refused_before_a_partial_backward_can_lose_its_gradient",
     ),
 ]

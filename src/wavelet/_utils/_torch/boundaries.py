@@ -1,25 +1,21 @@
 """Intercepts the calls that take tensors past ``__torch_function__``, and the calls of modules."""
 
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
-from types import BuiltinMethodType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.autograd.function import Function, FunctionMeta, _SingleLevelFunction
 from torch.nn.parallel import distributed
 from torch.utils import _pytree, checkpoint
 
 from wavelet._utils._torch.ambient import never_compiled
+from wavelet._utils._torch.functions import FunctionInterceptor, intercepting_functions
 from wavelet._utils._torch.patches import lend_attribute
 
 tree_flatten = _pytree.tree_flatten
 tree_unflatten = _pytree.tree_unflatten
-_APPLY_IS_IN_PYTHON = isinstance(vars(Function)["apply"], classmethod)
-"""Up to torch 2.13 it ends in its base class's ``apply``, so a patch there also sees an ``apply`` that was bound."""
 _GENERATOR = "_checkpoint_without_reentrant_generator"
 _NEWER_GENERATOR = "_checkpoint_without_reentrant_generator_impl"
 """The generator that ``checkpoint`` calls from torch 2.14 on. It takes the block's arguments as a tuple and a dict."""
@@ -34,7 +30,7 @@ class Interceptors(NamedTuple):
 
     Args:
         module: Takes torch's ``Module._call_impl``, and returns its replacement.
-        function: Takes a callable that applies a custom autograd function, that function, and its arguments.
+        function: Gets the calls of custom autograd functions.
         script: Takes a scripted or traced callable, and its arguments.
         checkpoint: A generator that yields once, for the forward of a block with ``use_reentrant=False``. It takes a
             `StartCheckpoint`, the block, and its arguments.
@@ -43,7 +39,7 @@ class Interceptors(NamedTuple):
     """
 
     module: Callable[[Any], Any]
-    function: Callable[[Any, type, tuple[Any, ...], dict[str, Any]], Any]
+    function: FunctionInterceptor
     script: Callable[[Any, tuple[Any, ...], dict[str, Any]], Any]
     checkpoint: Callable[[StartCheckpoint, Any, tuple[Any, ...], dict[str, Any]], Iterator[None]]
     new_data: Callable[[Any], Any]
@@ -52,24 +48,12 @@ class Interceptors(NamedTuple):
     def install(self, stack: ExitStack) -> None:
         """Patch torch until ``stack`` closes."""
         lend_attribute(stack, nn.Module, "_call_impl", self.module(nn.Module._call_impl))
-        self._intercept_functions(stack)
+        stack.enter_context(intercepting_functions(self.function))
         for kind in torch._C.ScriptFunction, torch._C.ScriptMethod:
             self._intercept_scripts(stack, kind)
         self._intercept_checkpoints(stack)
         self._intercept_assignments(stack)
         self._intercept_ddp(stack)
-
-    def _intercept_functions(self, stack: ExitStack) -> None:
-        owner = _SingleLevelFunction if _APPLY_IS_IN_PYTHON else Function
-        original = next(vars(kind)["apply"] for kind in owner.__mro__ if "apply" in vars(kind))
-
-        def apply(function: type, /, *args: Any, **kwargs: Any) -> Any:
-            return self.function(original.__get__(None, function), function, args, kwargs)
-
-        lend_attribute(stack, owner, "apply", classmethod(apply))
-        if not _APPLY_IS_IN_PYTHON:
-            for module, name, function in _stored_applies():
-                lend_attribute(stack, module, name, MethodType(apply, function))
 
     def _intercept_scripts(self, stack: ExitStack, kind: type) -> None:
         original = vars(kind)["__call__"]
@@ -116,17 +100,6 @@ class Interceptors(NamedTuple):
             return original(wrapper, output)
 
         lend_attribute(stack, distributed.DistributedDataParallel, "_post_forward", post_forward)
-
-
-def _stored_applies() -> list[tuple[ModuleType, str, type]]:
-    """Return the module, the name and the custom function of each global such as ``rounded = Round.apply``."""
-    modules = [module for module in list(sys.modules.values()) if type(module) is ModuleType]
-    return [
-        (module, name, value.__self__)
-        for module in modules
-        for name, value in list(vars(module).items())
-        if type(value) is BuiltinMethodType and isinstance(value.__self__, FunctionMeta) and value.__name__ == "apply"
-    ]
 
 
 def tensors_for_ddp(output: Any) -> list[Tensor]:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
+from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 from wavelet._utils.text.quantities import quantity
 from wavelet.integrations.launcher.first_call import before_first_module_call
+from wavelet.integrations.launcher.imports import watching_imports
 from wavelet.integrations.launcher.strategies import restart_wrappers, strategy_wrappers
 from wavelet.integrations.launcher.trainers import training_wrapper
 from wavelet.integrations.launcher.wrapping import FrameworkPatch, Wrapper, warn_of_budget
@@ -30,12 +32,19 @@ class ScriptPatch(FrameworkPatch):
         super().__init__([*for_budget, *further_wrappers], options, is_unedited=True)
         self._models: ScriptModels | None = None
         self._changes.enter_context(SUMMARY.counting())
+        self._changes.enter_context(watching_imports({"torch": self._patch_apply}))
         self._changes.enter_context(before_first_module_call(self._optimize_models))
 
     @property
     def last_schedule(self) -> Schedule | None:
         """How the forwards for the last update ran. It is None before the first."""
         return super().last_schedule or (None if self._models is None else self._models.last_schedule)
+
+    def _patch_apply(self, _torch: ModuleType) -> None:
+        """A model may store a custom function's ``apply`` when it is built, which is before its first call."""
+        from wavelet._utils._torch.functions import APPLY
+
+        self._changes.enter_context(APPLY.applied())
 
     def _optimize_models(self) -> None:
         from wavelet.integrations.launcher.models import ScriptModels  # these import torch
