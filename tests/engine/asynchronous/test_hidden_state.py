@@ -111,6 +111,7 @@ def test_watching_changes_no_number():
     assert len(losses) == 1
 
 
+@pytest.mark.skipif(torch.__version__ < "2.11", reason="torch 2.10 cannot trace the watcher under fullgraph=True")
 def test_functions_compiled_inside_the_model_work():
     """The compiler must not trip over the watcher."""
 
