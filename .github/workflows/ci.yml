@@ -29,17 +29,12 @@ jobs:
   torch-versions:
     runs-on: ubuntu-latest
     timeout-minutes: 45
-    strategy:
-      matrix:
-        include:
-          - { python: "3.14", torch: "2.10.0" }
-          - { python: "3.15", torch: "2.16.0" }
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: ${{ matrix.python }}
-      - run: make test-torch-${{ matrix.torch }} PYTHON=python
+          python-version: "3.15"
+      - run: make torch-versions PYTHON=python
 
   platforms:
     runs-on: ${{ matrix.runner }}

@@ -17,12 +17,10 @@ from wavelet.devices.products import selection
 
 
 @pytest.mark.parametrize("machine", ["aarch64", "arm64"])
-@pytest.mark.parametrize(("capabilities", "lacks"), [({"bf16": False}, True), ({"bf16": True}, False), (None, False)])
+@pytest.mark.parametrize(("capabilities", "lacks"), [({"bf16": False}, True), ({"bf16": True}, False), ({}, False)])
 def test_an_arm_processor_lacks_them_if_torch_says_so(machine, capabilities, lacks, monkeypatch):
     monkeypatch.setattr(platform, "machine", lambda: machine)
-    monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: capabilities, raising=False)
-    if capabilities is None:  # as in older versions
-        monkeypatch.delattr(torch.cpu, "get_capabilities")
+    monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: capabilities)
     assert processor.current.__wrapped__().lacks_units_for(torch.bfloat16) == lacks
 
 

@@ -3,7 +3,6 @@
 # compiler. It needs Debian on x86-64, and micromamba, which fetches that CPython.
 source tests/platforms/common.sh
 root=$environment/root cpython=$environment/cpython
-torch=torch==2.10.0  # the later ones in the package index come with gigabytes of CUDA
 
 require qemu-aarch64-static qemu-user-static
 if [ ! -e "$cpython/bin/python" ]; then
@@ -19,7 +18,7 @@ if [ ! -e "$cpython/bin/python" ]; then
   fetch_python linux-aarch64 "$cpython"
 fi
 
-install_libraries aarch64-manylinux_2_28 "$cpython/lib/python$version/site-packages" "$torch"
+install_libraries aarch64-manylinux_2_28 "$cpython/lib/python$version/site-packages"
 install_wavelet linux-arm64 "$cpython/lib/python$version/site-packages"
 
 cat >"$environment/bin/python" <<'END'

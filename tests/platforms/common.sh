@@ -20,14 +20,13 @@ fetch_python() {
     --channel conda-forge "python=$version" "python_abi=*=*_cp${version/./}"
 }
 
-# install_libraries PLATFORM FOLDER TORCH installs what the tests need, for a platform as uv names it.
+# install_libraries PLATFORM FOLDER installs what the tests need, for a platform as uv names it.
 # pip would evaluate the environment markers for this machine, and so ask for CUDA's packages.
 install_libraries() {
   [ -e "$environment/uv" ] || .venv/bin/pip install --quiet --target "$environment/uv" uv
-  grep -v '^torch==' constraints.txt >"$environment/constraints.txt"
   "$environment/uv/bin/uv" pip install --quiet --python .venv/bin/python --python-platform "$1" \
-    --python-version "$version" --only-binary :all: --target "$2" --constraints "$environment/constraints.txt" \
-    --requirements pyproject.toml --extra pretrained "$3" pytest pytest-timeout hypothesis
+    --python-version "$version" --only-binary :all: --target "$2" --constraints constraints.txt \
+    --requirements pyproject.toml --extra pretrained pytest pytest-timeout hypothesis
 }
 
 # install_wavelet PLATFORM FOLDER builds this checkout's wheel for one of the recipe's platforms, and unpacks it there.

@@ -17,7 +17,7 @@ zig=(.venv/bin/python -m ziglang)
 "${zig[@]}" lld-link -dll -noentry -export:ProcessPrng=advapi32.SystemFunction036 "$environment/empty.o" \
   "-out:$cpython/bcryptprimitives.dll"
 
-install_libraries windows "$cpython/Lib/site-packages" "$(grep -om1 '^torch==[0-9.]*' constraints.txt)"
+install_libraries windows "$cpython/Lib/site-packages"
 install_wavelet windows-x86_64 "$cpython/Lib/site-packages"
 # The pretrained model of the tests is fetched now, so that Wine needs no network.
 HF_HUB_CACHE=$environment/models .venv/bin/hf download --quiet sentence-transformers/all-MiniLM-L6-v2 \

@@ -1,6 +1,7 @@
 """Code that does not ask ``__torch_function__`` gets the true tensor, or an error that names the switch."""
 
 import copy
+from contextlib import ExitStack
 
 import pytest
 import torch
@@ -9,6 +10,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import wavelet
 from tests.support.torch_versions import needs_torchscript
+from wavelet._utils._torch import functions
 
 from .models import IDS, MASK, Encoder, assert_close, assert_same, gradients, of_all, of_real, run, update
 
@@ -27,6 +29,19 @@ reverse = Reversed.apply
 
 def test_an_apply_in_a_global_variable_passes_its_gradient_on():
     assert_same(lambda model: gradients(model, of_real(reverse(run(model)))), replays=True)
+
+
+def test_a_global_apply_that_is_written_in_c_is_intercepted_and_then_restored(monkeypatch):
+    """The patch for torch 2.14 and later, on any version."""
+    native, seen = vars(torch._C._FunctionBase)["apply"].__get__(None, Reversed), []
+    monkeypatch.setitem(globals(), "reverse", native)
+    monkeypatch.setattr(functions, "_APPLY_IS_IN_PYTHON", False)
+    monkeypatch.setattr(functions, "_interceptors", [lambda _run, function, *_: seen.append(function)])
+    with ExitStack() as stack:
+        functions._install(stack)
+        reverse(torch.ones(1))
+    assert seen == [Reversed]
+    assert reverse is native
 
 
 def test_an_unseen_function_is_refused_before_a_partial_backward_can_lose_its_gradient():

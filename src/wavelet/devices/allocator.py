@@ -227,7 +227,7 @@ def _flags() -> list[str]:
     """Return the compiler's flags for the pool, without ``torch.utils.cpp_extension``, which needs setuptools."""
     torch_folder = Path(torch.__file__).parent
     return [
-        *(f"-std=c++{17 if torch.__version__ < '2.12' else 20}", "-O2", "-fno-fast-math"),
+        *("-std=c++20", "-O2", "-fno-fast-math"),
         f"-D_GLIBCXX_USE_CXX11_ABI={int(torch.compiled_with_cxx11_abi())}",
         f'-DWAVELET_TORCH="{_torch_version()}"',
         *("-isystem", str(_header_folder(torch_folder))),

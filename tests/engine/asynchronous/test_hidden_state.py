@@ -8,6 +8,7 @@ from torch import nn
 
 import wavelet
 from tests.support.models import assert_same, batches, loss, mlp
+from wavelet.engine.asynchronous.hidden_state import refuse_hidden_state
 
 pytestmark = pytest.mark.usefixtures("on_replicas")
 
@@ -111,7 +112,6 @@ def test_watching_changes_no_number():
     assert len(losses) == 1
 
 
-@pytest.mark.skipif(torch.__version__ < "2.11", reason="torch 2.10 cannot trace the watcher under fullgraph=True")
 def test_functions_compiled_inside_the_model_work():
     """The compiler must not trip over the watcher."""
 
@@ -129,6 +129,23 @@ def test_functions_compiled_inside_the_model_work():
     with wavelet.Wavelet(model, torch.optim.SGD(model.parameters(), lr=0.1), loss, replicate=Inner) as engine:
         for batch in batches(6):
             engine.step(batch)
+
+
+def test_state_that_only_a_compiled_function_reads_is_refused():
+    class Carrying(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.layer, self.last = nn.Linear(8, 4), torch.zeros(4)
+            self.add = torch.compile(lambda x, last: x + last, backend="eager", fullgraph=True)
+
+        def forward(self, x):
+            output = self.add(self.layer(x), self.last)
+            self.last = output.detach().mean(0)
+            return output
+
+    model = Carrying()
+    with pytest.raises(ValueError, match="last"), refuse_hidden_state(model):
+        model(torch.ones(2, 8))
 
 
 class Momentum(nn.Module):

@@ -1,6 +1,7 @@
 """``wavelet.patch()`` with a loop of the script's own, against the same loop without the patch."""
 
 import copy
+import gc
 import io
 import pickle
 import threading
@@ -18,6 +19,8 @@ from tests.engine.test_evaluator import convolutional, images
 from tests.integrations.compare import reset_accelerate
 from tests.support.texts import Text, classify, logits, next_token, pooled, texts
 from tests.support.torch_versions import needs_torchscript
+from tests.tape.test_boundaries import Reversed
+from wavelet._utils._torch.functions import APPLY
 from wavelet.devices.allocator import pool_in_use
 from wavelet.tape.tensor import LazyTensor
 
@@ -221,10 +224,6 @@ class Recurrent(nn.Module):
 
 
 def test_a_model_may_store_the_apply_of_a_custom_function_before_the_first_call():
-    class Reversed(torch.autograd.Function):
-        forward = staticmethod(lambda ctx, values: values.clone())
-        backward = staticmethod(lambda ctx, gradient: -gradient)
-
     def gradients():
         torch.manual_seed(0)
         model, reverse, kinds = Text().eval(), Reversed.apply, set()
@@ -233,7 +232,10 @@ def test_a_model_may_store_the_apply_of_a_custom_function_before_the_first_call(
         return torch.autograd.grad(next_token(model, texts(0)), first.weight), kinds
 
     wanted, _ = gradients()
+    gc.collect()
+    earlier_users = APPLY._num_users  # such as the models of other tests
     with wavelet.patch():
+        assert APPLY._num_users == earlier_users + 1, "only torch 2.14 and later would fail without this"
         found, kinds = gradients()
     assert LazyTensor in kinds
     torch.testing.assert_close(found, wanted)

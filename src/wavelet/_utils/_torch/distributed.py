@@ -1,6 +1,5 @@
 """Private parts of `torch.distributed`."""
 
-import functools
 from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any
@@ -52,20 +51,3 @@ def named_group(name: str, members: list[int], backend: str | None, timeout: tim
         world.bound_device_id = device
     c10d._world.pg_group_ranks[group] = {rank: index for index, rank in enumerate(members)}
     return group
-
-
-def pin_shards(module: Any) -> None:
-    """Keep an FSDP2 module's shards in their memory, so that aliases of them stay valid.
-
-    Older versions of torch move padded shards at the first forward and at every ``state_dict()``.
-    """
-    parameters = module._get_fsdp_state()._fsdp_param_group if torch.__version__ < "2.11" else None
-    for shard in () if parameters is None else parameters.fsdp_params:
-        shard.reset_sharded_param = functools.partial(_reset_if_replaced, shard)
-
-
-def _reset_if_replaced(shard: Any) -> None:
-    current = getattr(shard._module_info.module, shard._module_info.param_name)
-    storage = shard._sharded_param_data.untyped_storage()
-    if current is not shard.sharded_param or current._local_tensor.untyped_storage() is not storage:
-        type(shard).reset_sharded_param(shard)

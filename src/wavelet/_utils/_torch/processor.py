@@ -153,7 +153,7 @@ def _bf16_units() -> Bf16Units:
         if torch.cpu._is_amx_tile_supported() and torch.cpu._init_amx():
             return Bf16Units.AMX
         return Bf16Units.AVX512 if torch.cpu._is_avx512_bf16_supported() else Bf16Units.NONE
-    if machine not in ("aarch64", "arm64") or not hasattr(torch.cpu, "get_capabilities"):  # as in older versions
+    if machine not in ("aarch64", "arm64"):
         return Bf16Units.UNKNOWN
     has_extension = torch.cpu.get_capabilities().get("bf16")
     if has_extension is None or (has_extension and not torch.backends.mkldnn.is_available()):  # as on a Mac

@@ -9,7 +9,6 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from wavelet._utils._torch.distributed import pin_shards
 from wavelet.exchange.errors import ExchangeError
 
 
@@ -47,13 +46,8 @@ def send_both_ways(model: nn.Module, group: dist.ProcessGroup | None = None, tim
         timeout: The seconds to wait for an unresponsive rank, or None for the group's timeout.
     """
     for number, module in enumerate(_sharded_modules(model)):
-        pin_shards(module)
         module.set_custom_all_gather(_Gather(group, number, timeout))
         module.set_custom_reduce_scatter(_Reduce(group, number, timeout))
-
-
-_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
-_reduce = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
 
 
 class _Collective:
@@ -102,7 +96,7 @@ class _Gather(_Collective):
     def __call__(self, output_tensor: Tensor, input_tensor: Tensor, group: Any, async_op: bool = False) -> Any:
         group = self._group or group
         if not input_tensor.is_cpu:
-            return _gather(output_tensor, input_tensor, group=group, async_op=async_op)
+            return dist.all_gather_single(output_tensor, input_tensor, group=group, async_op=async_op)
         self._swap([input_tensor] * group.size(), output_tensor.chunk(group.size()), group)
         return None
 
@@ -111,7 +105,7 @@ class _Reduce(_Collective):
     def __call__(self, output_tensor: Tensor, input_tensor: Tensor, group: Any, op: Any, async_op: bool = False) -> Any:
         group = self._group or group
         if not input_tensor.is_cpu:
-            return _reduce(output_tensor, input_tensor, op=op, group=group, async_op=async_op)
+            return dist.reduce_scatter_single(output_tensor, input_tensor, op=op, group=group, async_op=async_op)
         average = op == dist.ReduceOp.AVG
         assert average or op == dist.ReduceOp.SUM
         parts = torch.empty_like(input_tensor).view(group.size(), -1)

@@ -1,7 +1,6 @@
 """Builds the DistributedDataParallel baseline of every benchmark."""
 
 import contextlib
-import inspect
 from collections.abc import Callable
 from typing import Any, Literal
 
@@ -17,15 +16,10 @@ DdpHook = Callable[[Any, Any], torch.futures.Future[torch.Tensor]]
 DdpSetup = Literal["defaults", "bucket views", "tuned"]
 """Torch's defaults; gradients as views of the buckets; or those views and no broadcast of weights or buffers."""
 
-_BROADCASTS_BUFFERS = (
-    "forward_sync_buffers"
-    if "forward_sync_buffers" in inspect.signature(DistributedDataParallel).parameters
-    else "broadcast_buffers"  # the option's name in older versions of torch
-)
 _OPTIONS: dict[DdpSetup, dict[str, Any]] = {
     "defaults": {},
     "bucket views": {"gradient_as_bucket_view": True},
-    "tuned": {"gradient_as_bucket_view": True, "init_sync": False, _BROADCASTS_BUFFERS: False},
+    "tuned": {"gradient_as_bucket_view": True, "init_sync": False, "forward_sync_buffers": False},
 }
 
 
