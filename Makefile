@@ -118,7 +118,7 @@ LOWEST_VERSIONS = $(shell grep -oE '"(transformers|accelerate|peft|lightning)>=[
 lowest-versions:  ## the tests of integrations and fine-tuning on the oldest transformers, accelerate, peft and lightning that we allow
 	$(PYTHON) -m venv .venv/lowest
 	.venv/lowest/bin/pip install --quiet --no-compile $(shell grep -om1 '^torch==[0-9.]*' constraints.txt) $(LOWEST_VERSIONS) \
-		hypothesis pytest pytest-timeout schedulefree -e '.[pretrained,lightning,accelerate]'
+		hypothesis ipython pytest pytest-timeout schedulefree -e '.[pretrained,lightning,accelerate]'
 	.venv/lowest/bin/pytest -rs tests/integrations tests/tools/cli/test_pretrained_models.py \
 		tests/tools/cli/test_fine_tuning_forms.py
 

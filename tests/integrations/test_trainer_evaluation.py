@@ -223,4 +223,5 @@ def on_ranks(folder):
 
 @pytest.mark.distributed
 def test_two_ranks_predict_in_the_same_order_and_decide_for_themselves(tmp_path):
+    pytest.importorskip("tests.integrations.test_derived_trainers")  # whose skip would fail the ranks
     command(tmp_path, function=on_ranks)
