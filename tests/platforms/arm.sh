@@ -18,6 +18,16 @@ if [ ! -e "$cpython/bin/python" ]; then
   fetch_python linux-aarch64 "$cpython"
 fi
 
+# Torch's import crashes on the host's description of its cores. QEMU prefers these files, which describe a Neoverse N1.
+mkdir -p "$root/proc"
+for core in $(seq 0 $(($(nproc --all) - 1))); do
+  registers=$root/sys/devices/system/cpu/cpu$core/regs/identification
+  mkdir -p "$registers"
+  echo 0x00000000414fd0c1 >"$registers/midr_el1"
+  printf 'processor\t: %s\nFeatures\t: fp asimd\nCPU implementer\t: 0x41\nCPU architecture: 8\n' "$core"
+  printf 'CPU variant\t: 0x4\nCPU part\t: 0xd0c\nCPU revision\t: 1\n\n'
+done >"$root/proc/cpuinfo"
+
 install_libraries aarch64-manylinux_2_28 "$cpython/lib/python$version/site-packages"
 install_wavelet linux-arm64 "$cpython/lib/python$version/site-packages"
 
