@@ -36,7 +36,7 @@ def test_a_global_apply_that_is_written_in_c_is_intercepted_and_then_restored(mo
     native, seen = vars(torch._C._FunctionBase)["apply"].__get__(None, Reversed), []
     monkeypatch.setitem(globals(), "reverse", native)
     monkeypatch.setattr(functions, "_APPLY_IS_IN_PYTHON", False)
-    monkeypatch.setattr(functions, "_interceptors", [lambda _run, function, *_: seen.append(function)])
+    monkeypatch.setattr(functions, "_interceptor", lambda _run, function, *_: seen.append(function))
     with ExitStack() as stack:
         functions._install(stack)
         reverse(torch.ones(1))

@@ -15,16 +15,19 @@ type FunctionInterceptor = Callable[[Any, type, tuple[Any, ...], dict[str, Any]]
 
 _APPLY_IS_IN_PYTHON = isinstance(vars(Function)["apply"], classmethod)
 """Up to torch 2.13 it ends in its base class's ``apply``, so a patch there also sees an ``apply`` that was stored."""
-_interceptors: list[FunctionInterceptor] = []
+_interceptor: FunctionInterceptor | None = None
 
 
 @contextmanager
 def intercepting_functions(interceptor: FunctionInterceptor) -> Iterator[None]:
-    """Send the calls of all threads to an interceptor."""
-    with APPLY.applied(), ExitStack() as stack:
-        _interceptors.append(interceptor)
-        stack.callback(_interceptors.remove, interceptor)
-        yield
+    """Send the calls of all threads to an interceptor. There is only one, that of the patch ``tape``."""
+    global _interceptor
+    with APPLY.applied():
+        _interceptor = interceptor
+        try:
+            yield
+        finally:
+            _interceptor = None
 
 
 def _install(stack: ExitStack) -> None:
@@ -33,7 +36,8 @@ def _install(stack: ExitStack) -> None:
 
     def apply(function: type, /, *args: Any, **kwargs: Any) -> Any:
         run = original.__get__(None, function)
-        return _interceptors[-1](run, function, args, kwargs) if _interceptors else run(*args, **kwargs)
+        interceptor = _interceptor  # another thread may end the interception
+        return run(*args, **kwargs) if interceptor is None else interceptor(run, function, args, kwargs)
 
     lend_attribute(stack, owner, "apply", classmethod(apply))
     if not _APPLY_IS_IN_PYTHON:
