@@ -74,8 +74,7 @@ def over(systems: Systems, name: str) -> Ratio:
 
 def _run_seconds(system: System, step: float) -> float:
     first = system["first_steps"]
-    checks = system.get("later_check_seconds", 0)  # only in results that were stored up to 0.8.0
-    return sum(system["steps"][:first]) + (RUN_STEPS - first) * step + checks
+    return sum(system["steps"][:first]) + (RUN_STEPS - first) * step
 
 
 def over_best(systems: Systems) -> Ratio:

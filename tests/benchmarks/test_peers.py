@@ -67,13 +67,13 @@ def test_the_step_from_which_we_are_ahead(steps, wanted):
     assert best_peer.ahead_from(ours, theirs) == wanted
 
 
-def system(first, step, *, checks=0, peak=1):
+def system(first, step, *, peak=1):
     steps = [first, step, step]
-    return {"steps": steps, "first_steps": 1, "rounds": steps[1:], "later_check_seconds": checks, "peak_bytes": peak}
+    return {"steps": steps, "first_steps": 1, "rounds": steps[1:], "peak_bytes": peak}
 
 
 def test_the_best_peer_of_a_run_may_be_one_that_starts_sooner():
-    systems = {"Wavelet": system(31, 1, checks=70, peak=6), "compiled": system(900, 2, peak=4), "sorted": system(3, 3)}
+    systems = {"Wavelet": system(101, 1, peak=6), "compiled": system(900, 2, peak=4), "sorted": system(3, 3)}
     assert best_peer.over_best(systems) == ([2, 2], 900 / 400, 1.5)
 
 
