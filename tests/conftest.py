@@ -1,6 +1,7 @@
 """Fixtures shared by all tests: fixed threads, and no wave's thread left behind."""
 
 import gc
+import multiprocessing
 import os
 import signal
 import subprocess
@@ -77,6 +78,11 @@ def _two_threads():
     torch.set_num_threads(2)
     yield
     torch.set_num_threads(before)
+
+
+@pytest.fixture(autouse=True)
+def _default_start_method():
+    multiprocessing.set_start_method(None, force=True)  # a job file that was loaded in this process has set it
 
 
 @pytest.fixture(autouse=True, scope="module")

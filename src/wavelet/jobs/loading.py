@@ -4,6 +4,7 @@ Two kinds of jobs have names. A *built-in job*, such as ``char-gpt``, trains a s
 such as ``minilm``, is a preset that fine-tunes a pretrained model.
 """
 
+import multiprocessing
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -143,7 +144,18 @@ def _run(path: Path) -> ModuleType:
     sys.modules[spec.name] = module  # dataclasses and pickle look up a class's module by name
     with _blaming(path):
         spec.loader.exec_module(module)
+    _fork_workers()
     return module
+
+
+def _fork_workers() -> None:
+    """Start a loader's workers as forks of this process, where Python would use a fork server.
+
+    That server's processes cannot import the job file's classes. They also lack this process's signal handlers, so the
+    Ctrl-C that should save a run would end them.
+    """
+    if multiprocessing.get_start_method() == "forkserver":
+        multiprocessing.set_start_method("fork", force=True)
 
 
 @contextmanager

@@ -320,6 +320,7 @@ def test_interrupted_at_a_random_moment(seed, path, tmp_path, monkeypatch):
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="signals")
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")  # which only pytest shows
 @pytest.mark.parametrize(("number", "cause"), [(signal.SIGTERM, "ended by SIGTERM"), (signal.SIGINT, "interrupted")])
 def test_terminated_and_resumed(number, cause, path, here, tmp_path, monkeypatch):
     """As a scheduler or a terminal does it: to the loader's workers too. The batch that was under way is saved."""
@@ -340,6 +341,32 @@ def test_terminated_and_resumed(number, cause, path, here, tmp_path, monkeypatch
     resumed, whole = result(tmp_path, "resumed.json"), result(tmp_path, "whole.json")
     assert resumed["resumed_from"] == reached
     assert resumed["losses"] == whole["losses"][reached:]
+
+
+SIGNALLED_DATA = """
+import signal
+
+
+class Signalled(list):
+    def __getitem__(self, index):
+        assert torch.utils.data.get_worker_info()
+        signal.raise_signal({number})
+        return super().__getitem__(index)
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems spawn their workers")
+@pytest.mark.parametrize("name", ["SIGINT", "SIGHUP"])
+def test_workers_have_the_jobs_classes_and_outlive_the_terminals_signals(name, path, wavelet, tmp_path):
+    """The main process decides when the run ends, since other ranks may still need this one's next batch."""
+    assert wavelet("train", path, "--epochs", 2, "--json", "alone.json").returncode == 0
+    loader = "DataLoader(Signalled(data), num_workers=1, worker_init_fn=lambda _: None,"
+    Path(path).write_text(JOB.replace("DataLoader(data,", loader, 1) + SIGNALLED_DATA.format(number=f"signal.{name}"))
+    done = wavelet("train", path, "--epochs", 2, "--save", "run", "--json", "workers.json")
+    assert done.returncode == 0, done.stderr
+    assert "Traceback" not in done.stderr
+    assert "Warning" not in done.stderr
+    assert result(tmp_path, "workers.json")["losses"] == result(tmp_path, "alone.json")["losses"]
 
 
 def in_a_session_of_its_own(*arguments):
