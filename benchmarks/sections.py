@@ -19,6 +19,7 @@ LOGS = ROOT / "build" / "bench"
 
 _TEXT = "benchmarks/speed/text/run.py DATA --cases"
 _IMAGES = "benchmarks/speed/images/run.py --cases"
+_WAYS_IN = "benchmarks/speed/ways_in/run.py DATA --cases"
 _SLOW_NETWORKS = "benchmarks/multi_rank/slow_networks/run.py DATA --cases"
 _PAPER = "-m wavelet bench --paper"
 _TWO_HOSTS = "benchmarks/papers/two_hosts/run.py DATA"
@@ -36,7 +37,8 @@ SECTIONS = {
     "images-light": f"{_IMAGES} mobilenet-v3 efficientnet yolo",
     "images-ingredients": "benchmarks/speed/images/ingredients.py",
     "overhead": "benchmarks/overhead/optimize/run.py DATA",
-    "ways_in": "benchmarks/speed/ways_in/run.py DATA",
+    "ways_in-evaluator": f"{_WAYS_IN} evaluator --rounds 45",  # its tiny input is within noise of the plain loop
+    "ways_in-others": f"{_WAYS_IN} optimize run engine trainer lightning train evaluate predict",
     **{
         f"whole_runs-{case}": f"benchmarks/speed/whole_runs/run.py DATA --cases {case}"
         for case in ("classifier", "own_loop", "embeddings", "sft", "resnet")
