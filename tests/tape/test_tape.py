@@ -131,6 +131,26 @@ def test_pretrained_weights_leave_their_file_once_unless_something_shares_them(t
     assert address_of(model.layers[1].merge.weight) == address_of(view)
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux says which memory is a mapped file")
+@pytest.mark.parametrize("is_tied", [False, True])
+def test_an_embedding_table_stays_in_its_file_unless_a_product_shares_it(is_tied, tmp_path):
+    plain, model = wide(), wide()
+    torch.save(plain.state_dict(), tmp_path / "weights.pt")
+    model.load_state_dict(torch.load(tmp_path / "weights.pt", mmap=True), assign=True)
+    if is_tied:
+        plain.head.weight, model.head.weight = plain.words.weight, model.words.weight
+    wavelet.optimize(model)
+    assert model.words.weight.untyped_storage().resizable() == is_tied
+    results = []
+    for each in plain, model:
+        outputs = run(each)
+        with torch.no_grad():
+            each.words.weight.mul_(2)
+        results.append(outputs.std(1))
+    torch.testing.assert_close(*results)
+    assert wavelet.savings(model).replays
+
+
 def test_a_replay_has_the_settings_of_the_forward():
     class WithoutTanh(TorchDispatchMode):
         def __torch_dispatch__(self, func, types, args=(), kwargs=None):

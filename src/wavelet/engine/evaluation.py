@@ -1,11 +1,9 @@
 """Evaluates batches with skipping and the fast kernels, for the `Evaluator`, the trainers and the commands."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
 
-from wavelet.engine.common.options import Tuning
 from wavelet.tape.adoption import Adopter
 from wavelet.tape.forward import Switches
 from wavelet.tape.savings import Savings
@@ -20,14 +18,14 @@ class FastEvaluation:
     """Optimizes each model that is called within `batch`.
 
     Args:
-        options: The arguments of an engine. What they turn off in training stays off.
+        switches: The options with which models are optimized, or None if torch runs them alone.
 
     Attributes:
         savings: The counts of the last batch, or None before the first. They grow while its lazy results are read.
     """
 
-    def __init__(self, options: Mapping[str, Any]) -> None:
-        self._switches = _switches_of(options)
+    def __init__(self, switches: Switches | None) -> None:
+        self._switches = switches
         self._adopter: Adopter | None = None
         self.savings: Savings | None = None
 
@@ -55,8 +53,3 @@ class FastEvaluation:
     def close(self) -> None:
         """Restore torch and release the memory that is kept for reuse, until the next batch."""
         self._adopter = None
-
-
-def _switches_of(options: Mapping[str, Any]) -> Switches | None:
-    """Dropout keeps torch's masks, so that an evaluation leaves the plain loop's random state."""
-    return Tuning.of({**options, "fast_dropout": False}).switches

@@ -8,6 +8,7 @@ from torch import nn
 
 from wavelet.devices import move
 from wavelet.engine.evaluation import FastEvaluation
+from wavelet.tape.forward import Switches
 from wavelet.tape.savings import Savings
 from wavelet.tape.scopes import ModelScope
 from wavelet.waves.schedules import Schedule
@@ -39,7 +40,7 @@ class Evaluator[Result]:
         if not callable(function):
             raise ValueError(f"function is a {type(function).__name__}: it must take the model and a batch.")
         self._model, self._function = model, function
-        self._evaluation = FastEvaluation({})
+        self._evaluation = FastEvaluation(Switches(fast_dropout=False))
         self._scope: ModelScope | None = None
         self._open()
 

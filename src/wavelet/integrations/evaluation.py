@@ -3,6 +3,7 @@
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from wavelet.engine.common.options import evaluation_switches
 from wavelet.engine.common.validation import check_switch
 from wavelet.engine.evaluation import FastEvaluation
 from wavelet.integrations.summary import SUMMARY
@@ -52,7 +53,7 @@ class TrainerEvaluation:
             with on_this_thread(leave_alone):
                 return step(*args, **kwargs)
         self._count_last_batch()
-        self._evaluation = self._evaluation or FastEvaluation(self.engine_options)
+        self._evaluation = self._evaluation or FastEvaluation(evaluation_switches(self.engine_options))
         with self._evaluation.batch():
             self._uncounted = self._evaluation.savings
             return step(*args, **kwargs)

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from wavelet._utils.text.tables import significant
+from wavelet.engine.common.options import evaluation_switches
 from wavelet.engine.evaluation import FastEvaluation
 from wavelet.jobs.confusions import ConfusionMatrix
 from wavelet.jobs.constant_guess import ConstantGuess
@@ -67,7 +68,7 @@ class Validator:
         """Compute the metrics in one pass over the validation batches."""
         if self._options is None:
             return self._metrics(batches)
-        with closing(FastEvaluation(self._options)) as evaluation, evaluation.batch():
+        with closing(FastEvaluation(evaluation_switches(self._options))) as evaluation, evaluation.batch():
             return self._metrics(batches)
 
     def _metrics(self, batches: Iterable[Any]) -> Metrics:

@@ -156,7 +156,7 @@ def savings(model: nn.Module) -> Savings:
 def new_state(model: nn.Module, switches: Switches) -> ModelState:
     """Prepare a model for its first optimized forward, and return its state."""
     if switches.skip is not False:
-        _move_out_of_mapped_files(model.parameters())
+        _move_out_of_mapped_files(_operands_of_tape(model))
     embeddings = [module for module in model.modules() if isinstance(module, nn.Embedding)]
     padding_ids = frozenset(table.padding_idx for table in embeddings if table.padding_idx is not None)
     return _patched_state(switches, _mean_weight_size(model), padding_ids)
@@ -216,6 +216,12 @@ def _mean_weight_size(model: nn.Module) -> float:
         weight.numel() for weight in weights if not isinstance(weight, nn.UninitializedParameter) and weight.dim() > 1
     ]
     return sum(sizes) / len(sizes) if sizes else 0.0
+
+
+def _operands_of_tape(model: nn.Module) -> set[nn.Parameter]:
+    """Return all weights but the embedding tables that are tied to no other layer. A lookup never goes on the tape."""
+    layers = (module for module in model.modules() if not isinstance(module, nn.Embedding))
+    return {weight for layer in layers for weight in layer.parameters(recurse=False)}
 
 
 def _move_out_of_mapped_files(parameters: Iterable[Tensor]) -> None:

@@ -84,6 +84,14 @@ def asks_for_plain_forwards(options: Mapping[str, Any]) -> bool:
     return options.get("waves") == 1 and microbatches is None and options.get("budget") is None
 
 
+def evaluation_switches(options: Mapping[str, Any]) -> Switches | None:
+    """Return the switches for evaluating beside an engine with these arguments. What they turn off stays off.
+
+    Dropout keeps torch's masks, so that an evaluation leaves the plain loop's random state.
+    """
+    return Tuning.of({**options, "fast_dropout": False}).switches
+
+
 def _switches(options: Mapping[str, Any], *, is_fast: bool, skips: bool) -> Switches | None:
     if (audit := options.get("audit")) is not None:
         check_whole("audit", audit)
