@@ -1,6 +1,6 @@
 """Times whole scripts from the start of the process to its exit, as ``python SCRIPT`` and as ``wavelet run SCRIPT``.
 
-python benchmarks/speed/whole_runs/run.py DATA [--cases classifier resnet] [--rounds 3] [--json FILE]
+python benchmarks/speed/whole_runs/run.py DATA [--cases classifier resnet] [--rounds 2] [--json FILE]
 
 The scripts in scripts/ know nothing of Wavelet. Each takes about five minutes without it. On a processor with units
 for bfloat16, both launchers also run each script with ``--bf16``, for a second table.
@@ -94,7 +94,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data")
     parser.add_argument("--cases", nargs="*", choices=MODELS, default=list(MODELS))
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=2, help="each takes over half an hour for all scripts")
     parser.add_argument("--json", type=Path, default=harness.for_this_processor(RESULTS))
     arguments = parser.parse_args()
     for case in arguments.cases:
