@@ -70,6 +70,7 @@ def test_the_whole_runs(monkeypatch):
     titles = {
         "`sft`": "TRL: SmolLM2-135M with LoRA",
         "`classifier`": "Trainer: a MiniLM classifier",
+        "`own_loop`": "Own loop: a MiniLM classifier",
         "`embeddings`": "sentence-transformers: MiniLM",
         "`resnet`": "Lightning: ResNet-18",
     }
