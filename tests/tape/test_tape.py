@@ -7,6 +7,7 @@ import threading
 import weakref
 
 import numpy
+import psutil
 import pytest
 import torch
 from torch import nn
@@ -149,6 +150,21 @@ def test_an_embedding_table_stays_in_its_file_unless_a_product_shares_it(is_tied
         results.append(outputs.std(1))
     torch.testing.assert_close(*results)
     assert wavelet.savings(model).replays
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux says which memory is a mapped file")
+def test_moved_weights_release_their_pages_unless_those_were_written(tmp_path):
+    numpy.save(path := tmp_path / "weights.npy", numpy.ones((3, 2001, 2001), numpy.float32))
+    table, clean, written = numpy.load(path, mmap_mode="c")
+    written[1000, 1000] = 2
+    model = nn.Sequential(nn.Embedding(1, 1), nn.Linear(1, 1), nn.Linear(1, 1))
+    for layer, array in zip(model, (table, clean, written), strict=True):
+        layer.weight = nn.Parameter(torch.from_numpy(array))
+    wavelet.optimize(model)
+    (resident,) = (mapping.rss for mapping in psutil.Process().memory_maps() if mapping.path == str(path))
+    assert resident < written.nbytes + clean.nbytes / 2
+    assert written[1000, 1000] == model[2].weight[1000, 1000] == 2
+    assert (clean == 1).all()
 
 
 def test_a_replay_has_the_settings_of_the_forward():

@@ -3,24 +3,20 @@
 from __future__ import annotations
 
 import copy
-import re
-import sys
 import weakref
-from collections import Counter
-from collections.abc import Iterable
 from contextlib import ExitStack
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 
 from wavelet._utils._torch.boundaries import Interceptors
-from wavelet._utils._torch.copy_on_write import address_of, end_sharing, make_resizing_safe, num_other_users
+from wavelet._utils._torch.copy_on_write import end_sharing, make_resizing_safe
 from wavelet._utils._torch.patches import Patch
 from wavelet.tape import boundaries, checkpointing, modules
 from wavelet.tape.forward import ModelState, Switches
+from wavelet.tape.mapped_weights import move_out_of_mapped_files
 from wavelet.tape.savings import Savings
 
 if TYPE_CHECKING:
@@ -156,7 +152,7 @@ def savings(model: nn.Module) -> Savings:
 def new_state(model: nn.Module, switches: Switches) -> ModelState:
     """Prepare a model for its first optimized forward, and return its state."""
     if switches.skip is not False:
-        _move_out_of_mapped_files(_operands_of_tape(model))
+        move_out_of_mapped_files(model)
     embeddings = [module for module in model.modules() if isinstance(module, nn.Embedding)]
     padding_ids = frozenset(table.padding_idx for table in embeddings if table.padding_idx is not None)
     return _patched_state(switches, _mean_weight_size(model), padding_ids)
@@ -216,40 +212,3 @@ def _mean_weight_size(model: nn.Module) -> float:
         weight.numel() for weight in weights if not isinstance(weight, nn.UninitializedParameter) and weight.dim() > 1
     ]
     return sum(sizes) / len(sizes) if sizes else 0.0
-
-
-def _operands_of_tape(model: nn.Module) -> set[nn.Parameter]:
-    """Return all weights but the embedding tables that are tied to no other layer. A lookup never goes on the tape."""
-    layers = (module for module in model.modules() if not isinstance(module, nn.Embedding))
-    return {weight for layer in layers for weight in layer.parameters(recurse=False)}
-
-
-def _move_out_of_mapped_files(parameters: Iterable[Tensor]) -> None:
-    """Give pretrained weights memory of torch's own, since each forward would otherwise have to copy them.
-
-    Only a weight in a private mapping of a file is moved, and only if no other tensor has the same memory.
-    """
-    foreign = [
-        weight
-        for weight in parameters
-        if type(weight) is nn.Parameter
-        and weight.is_cpu
-        and not weight.is_sparse
-        and not weight.untyped_storage().resizable()
-    ]
-    if not foreign or sys.platform != "linux":
-        return
-    spans = _privately_mapped_files()
-    num_at_address = Counter(map(address_of, foreign))
-    for weight in foreign:
-        address = address_of(weight)
-        is_in_file = any(start <= address < end for start, end in spans)
-        if is_in_file and num_at_address[address] == 1 and not num_other_users(weight):
-            with torch.inference_mode(weight.is_inference()):  # a script's first call may be an evaluation
-                weight.data = weight.data.clone()
-
-
-def _privately_mapped_files() -> list[tuple[int, int]]:
-    """Return their ranges of addresses. psutil would also have Linux count every page, which takes 20 times as long."""
-    mappings = re.findall(rb"^(\w+)-(\w+) ...p \S+ \S+ \d+ +/", Path("/proc/self/maps").read_bytes(), re.MULTILINE)
-    return [(int(start, 16), int(end, 16)) for start, end in mappings]

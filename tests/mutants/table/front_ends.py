@@ -37,7 +37,7 @@ MUTANTS = [
     ),
     Mutant(
         "tape-inference-weights",
-        "tape/optimize.py",
+        "tape/mapped_weights.py",
         "with torch.inference_mode(weight.is_inference()):",
         "if True:",
         f"{MODELS}::test_pretrained_weights_can_be_trained_after_a_first_call_in_inference_mode",

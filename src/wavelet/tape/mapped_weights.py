@@ -1,0 +1,71 @@
+"""Moves pretrained weights out of their mapped file, since the tape would otherwise copy them in each forward."""
+
+import ctypes
+import mmap
+import re
+import sys
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
+
+import numpy
+import torch
+from torch import Tensor, nn
+
+from wavelet._utils._torch.copy_on_write import address_of, num_other_users
+
+_ENTRY, _IS_FILE_PAGE = numpy.dtype(numpy.uint64), 1 << 61
+"""The format of /proc/self/pagemap, which has an entry for each page. A write to a private mapping clears that bit."""
+
+
+def move_out_of_mapped_files(model: nn.Module) -> None:
+    """Give the weights that the tape may hold memory of torch's own.
+
+    Only a weight in a private mapping of a file is moved, and only if no other tensor has the same memory. An embedding
+    table stays unless it is tied to another layer, since a lookup never goes on the tape.
+    """
+    foreign = [
+        weight
+        for weight in model.parameters()
+        if type(weight) is nn.Parameter
+        and weight.is_cpu
+        and not weight.is_sparse
+        and not weight.untyped_storage().resizable()
+    ]
+    if not foreign or sys.platform != "linux":
+        return
+    layers = (module for module in model.modules() if not isinstance(module, nn.Embedding))
+    operands = {id(weight) for layer in layers for weight in layer.parameters(recurse=False)}
+    spans = _privately_mapped_files()
+    num_at_address = Counter(map(address_of, foreign))
+    for weight in foreign:
+        address = address_of(weight)
+        is_in_file = any(start <= address < end for start, end in spans)
+        if id(weight) in operands and is_in_file and num_at_address[address] == 1 and not num_other_users(weight):
+            mapped = weight.data
+            with torch.inference_mode(weight.is_inference()):  # a script's first call may be an evaluation
+                weight.data = mapped.clone()
+            _release_pages(mapped)
+
+
+def _release_pages(mapped: Tensor) -> None:
+    """Drop a tensor's whole pages, which would stay resident while a table keeps the file mapped.
+
+    Linux reads a dropped page from the file again. So if one has been written, they all stay.
+    """
+    start = address_of(mapped)
+    pages = range(-(-start // mmap.PAGESIZE), (start + mapped.nbytes) // mmap.PAGESIZE)
+    if not pages or not mapped.is_contiguous():
+        return
+    with suppress(OSError), Path("/proc/self/pagemap").open("rb") as page_map:  # a sandbox may hide it
+        page_map.seek(pages.start * _ENTRY.itemsize)
+        entries = numpy.frombuffer(page_map.read(len(pages) * _ENTRY.itemsize), _ENTRY)
+        if numpy.count_nonzero(entries & _IS_FILE_PAGE) == len(pages):
+            address, length = ctypes.c_void_p(pages.start * mmap.PAGESIZE), ctypes.c_size_t(len(pages) * mmap.PAGESIZE)
+            ctypes.CDLL(None).madvise(address, length, mmap.MADV_DONTNEED)
+
+
+def _privately_mapped_files() -> list[tuple[int, int]]:
+    """Return their ranges of addresses. psutil would also have Linux count every page, which takes 20 times as long."""
+    mappings = re.findall(rb"^(\w+)-(\w+) ...p \S+ \S+ \d+ +/", Path("/proc/self/maps").read_bytes(), re.MULTILINE)
+    return [(int(start, 16), int(end, 16)) for start, end in mappings]
