@@ -82,7 +82,12 @@ def _two_threads():
 
 @pytest.fixture(autouse=True)
 def _default_start_method():
-    multiprocessing.set_start_method(None, force=True)  # a job file that was loaded in this process has set it
+    """Loading a job file changes the default, and the first lock or worker of a process fixes it."""
+    multiprocessing.set_start_method(None, force=True)
+    context = multiprocessing.context._default_context
+    before = context._default_context
+    yield
+    context._default_context = before
 
 
 @pytest.fixture(autouse=True, scope="module")

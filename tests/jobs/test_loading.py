@@ -1,5 +1,6 @@
 """From a name or a file to a job, and every way in which that is refused."""
 
+import multiprocessing
 import random
 import sys
 
@@ -84,6 +85,21 @@ def test_a_file_runs_as_a_module_not_as_a_script(write):
     text += "@dataclasses.dataclass\nclass Batch:\n    x: int = dataclasses.field(kw_only=True, default=1)\n"
     text += "def job(): return small()\nif __name__ == '__main__': raise SystemExit('a script')"
     assert load(write(text)).name == "mine"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems spawn their workers")
+@pytest.mark.parametrize(
+    ("text", "method"),
+    [
+        ("job = small", "fork"),
+        ("lock = multiprocessing.Lock()\njob = small", "fork"),  # as for a progress bar, which fixes the method
+        ("multiprocessing.set_start_method('forkserver')\njob = small", "forkserver"),
+        ("def job():\n    multiprocessing.set_start_method('spawn')\n    return small()", "spawn"),
+    ],
+)
+def test_workers_are_forked_unless_the_file_chooses_a_start_method(write, text, method):
+    load(write(f"{SMALL}import multiprocessing\n{text}"))
+    assert multiprocessing.get_start_method() == method
 
 
 def test_a_path_relative_to_the_working_folder(write, monkeypatch, tmp_path):

@@ -4,7 +4,7 @@ Two kinds of jobs have names. A *built-in job*, such as ``char-gpt``, trains a s
 such as ``minilm``, is a preset that fine-tunes a pretrained model.
 """
 
-import multiprocessing
+import multiprocessing.context
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -142,20 +142,22 @@ def _run(path: Path) -> ModuleType:
     assert spec is not None and spec.loader is not None
     module = module_from_spec(spec)
     sys.modules[spec.name] = module  # dataclasses and pickle look up a class's module by name
+    _fork_by_default()
     with _blaming(path):
         spec.loader.exec_module(module)
-    _fork_workers()
     return module
 
 
-def _fork_workers() -> None:
-    """Start a loader's workers as forks of this process, where Python would use a fork server.
+def _fork_by_default() -> None:
+    """Start a loader's workers as forks of this process, where Python's default is a fork server.
 
     That server's processes cannot import the job file's classes. They also lack this process's signal handlers, so the
     Ctrl-C that should save a run would end them.
     """
-    if multiprocessing.get_start_method() == "forkserver":
-        multiprocessing.set_start_method("fork", force=True)
+    if multiprocessing.get_all_start_methods()[0] == "forkserver":
+        # Only the default changes. After `set_start_method`, the job file's own call of that function would raise.
+        context: Any = multiprocessing.context._default_context
+        context._default_context = multiprocessing.get_context("fork")
 
 
 @contextmanager

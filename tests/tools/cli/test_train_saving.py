@@ -386,6 +386,23 @@ def test_terminated_ranks(path, tmp_path, monkeypatch):
     assert f"wavelet: ended by SIGTERM: step {reached} is saved in run. {HOW_TO_RESUME}\n" in printed
 
 
+@pytest.mark.distributed
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems spawn their workers")
+def test_ranks_with_workers_save_at_ctrl_c(path, tmp_path, monkeypatch):
+    """A terminal signals every process. Each rank still needs its workers until both have reached the same step."""
+    monkeypatch.chdir(tmp_path)
+    Path(path).write_text(JOB.replace("DataLoader(data,", "DataLoader(data, num_workers=1,", 1))
+    endless = "--steps", 100_000_000, "--every", 3
+    with ranks.commanded("train", path, "--save", "run", *endless, function=in_a_session_of_its_own) as processes:
+        wait_for_checkpoints(tmp_path / "run", *processes)
+        for process in processes:
+            os.killpg(process.pid, signal.SIGINT)
+        printed = "".join(process.communicate()[0].decode() for process in processes)
+    reached = library.Checkpoints(tmp_path / "run").latest()
+    assert f"wavelet: interrupted: step {reached} is saved in run. {HOW_TO_RESUME}\n" in printed
+    assert "Traceback" not in printed
+
+
 @pytest.mark.skipif(sys.platform == "win32", reason="signals")
 def test_killed_and_resumed(path, tmp_path, wavelet, monkeypatch):
     """kill -9 twice, whatever the process is doing; the one that ends has the result of one that lived."""
