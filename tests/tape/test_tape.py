@@ -16,6 +16,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 import wavelet
 from wavelet._utils._torch.copy_on_write import address_of
+from wavelet.tape import mapped_weights
 from wavelet.tape.tape import Tape
 
 from .models import REAL, Encoder, assert_same, gradients, of_all, of_real, run, update
@@ -152,7 +153,7 @@ def test_an_embedding_table_stays_in_its_file_unless_a_product_shares_it(is_tied
     assert wavelet.savings(model).replays
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux says which memory is a mapped file")
+@pytest.mark.skipif(not mapped_weights._PAGE_MAP.exists(), reason="nothing says which pages have been written")
 def test_moved_weights_release_their_pages_unless_those_were_written(tmp_path):
     numpy.save(path := tmp_path / "weights.npy", numpy.ones((3, 2001, 2001), numpy.float32))
     table, clean, written = numpy.load(path, mmap_mode="c")
@@ -165,6 +166,17 @@ def test_moved_weights_release_their_pages_unless_those_were_written(tmp_path):
     assert resident < written.nbytes + clean.nbytes / 2
     assert written[1000, 1000] == model[2].weight[1000, 1000] == 2
     assert (clean == 1).all()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux says which memory is a mapped file")
+def test_weights_move_where_a_sandbox_hides_the_page_map(tmp_path, monkeypatch):
+    monkeypatch.setattr(mapped_weights, "_PAGE_MAP", tmp_path / "hidden")
+    plain, model = nn.Linear(200, 200), nn.Linear(200, 200)
+    torch.save(plain.state_dict(), tmp_path / "weights.pt")
+    model.load_state_dict(torch.load(tmp_path / "weights.pt", mmap=True), assign=True)
+    wavelet.optimize(model)
+    assert model.weight.untyped_storage().resizable()
+    assert torch.equal(model.weight, plain.weight)
 
 
 def test_a_replay_has_the_settings_of_the_forward():

@@ -40,6 +40,7 @@ class Evaluator[Result]:
         if not callable(function):
             raise ValueError(f"function is a {type(function).__name__}: it must take the model and a batch.")
         self._model, self._function = model, function
+        # With torch's dropout masks, an evaluation leaves the plain loop's random state.
         self._evaluation = FastEvaluation(Switches(fast_dropout=False))
         self._scope: ModelScope | None = None
         self._open()

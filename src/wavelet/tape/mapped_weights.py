@@ -14,8 +14,9 @@ from torch import Tensor, nn
 
 from wavelet._utils._torch.copy_on_write import address_of, num_other_users
 
+_PAGE_MAP = Path("/proc/self/pagemap")
 _ENTRY, _IS_FILE_PAGE = numpy.dtype(numpy.uint64), 1 << 61
-"""The format of /proc/self/pagemap, which has an entry for each page. A write to a private mapping clears that bit."""
+"""The format of that file, which has an entry for each page. A write to a private mapping clears that bit."""
 
 
 def move_out_of_mapped_files(model: nn.Module) -> None:
@@ -41,7 +42,8 @@ def move_out_of_mapped_files(model: nn.Module) -> None:
     for weight in foreign:
         address = address_of(weight)
         is_in_file = any(start <= address < end for start, end in spans)
-        if id(weight) in operands and is_in_file and num_at_address[address] == 1 and not num_other_users(weight):
+        is_shared = num_at_address[address] > 1 or num_other_users(weight)
+        if id(weight) in operands and is_in_file and not is_shared:
             mapped = weight.data
             with torch.inference_mode(weight.is_inference()):  # a script's first call may be an evaluation
                 weight.data = mapped.clone()
@@ -54,10 +56,11 @@ def _release_pages(mapped: Tensor) -> None:
     Linux reads a dropped page from the file again. So if one has been written, they all stay.
     """
     start = address_of(mapped)
-    pages = range(-(-start // mmap.PAGESIZE), (start + mapped.nbytes) // mmap.PAGESIZE)
-    if not pages or not mapped.is_contiguous():
+    first_whole_page = (start + mmap.PAGESIZE - 1) // mmap.PAGESIZE
+    pages = range(first_whole_page, (start + mapped.nbytes) // mmap.PAGESIZE)
+    if not pages:
         return
-    with suppress(OSError), Path("/proc/self/pagemap").open("rb") as page_map:  # a sandbox may hide it
+    with suppress(OSError), _PAGE_MAP.open("rb") as page_map:  # a sandbox may hide it
         page_map.seek(pages.start * _ENTRY.itemsize)
         entries = numpy.frombuffer(page_map.read(len(pages) * _ENTRY.itemsize), _ENTRY)
         if numpy.count_nonzero(entries & _IS_FILE_PAGE) == len(pages):
