@@ -54,7 +54,7 @@ def stored_jobs() -> dict[str, dict[str, Systems]]:
 
 
 def two_digits(ratio: float) -> str:
-    """The noise of the measurements supports no third digit."""
+    """The noise of a single job's measurements supports no third digit."""
     return f"{ratio:#.2g}"
 
 
@@ -65,7 +65,7 @@ def draw_bars(axes: Axes, values: list[float], ends: list[float], wins: list[boo
     for row, (value, end) in enumerate(zip(values, ends, strict=True)):
         axes.annotate(two_digits(value), (max(end, 1), row), (4, 0), textcoords="offset points", va="center", size=8)
     axes.axvline(1, color="black", linewidth=0.8)
-    axes.set_title(f"geometric mean {two_digits(mean)}", loc="right", size=9)
+    axes.set_title(f"geometric mean {mean:.2f}", loc="right", size=9)
     axes.spines[["top", "right", "left"]].set_visible(False)
     axes.tick_params(left=False, labelsize=9)
 

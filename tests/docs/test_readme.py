@@ -26,7 +26,7 @@ def test_the_means_leave_out_no_job(chart):
     for title, jobs in chart.stored_jobs().items():
         written = mean_of(over(systems, AS_WRITTEN) for systems in jobs.values())
         best = mean_of(map(over_best, jobs.values()))
-        speeds = (f"{chart.two_digits(speed)}×" for speed in (written.speed, best.speed))
+        speeds = (f"{speed:.2f}×" for speed in (written.speed, best.speed))
         memories = f"{written.memory:.0%} | {best.memory:.0%}"
         assert f"| {title}, {len(jobs)} jobs | {' | '.join(speeds)} | {memories} |" in README.replace("*", "")
 
