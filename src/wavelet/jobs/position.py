@@ -7,6 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from wavelet._utils._torch import persistent_workers
 from wavelet._utils.text.warnings import CheckpointWarning, warn
 from wavelet.devices import num_samples, tensors_in
 from wavelet.devices.device import RandomState
@@ -17,6 +18,10 @@ from wavelet.jobs.job import kept_random_state
 _CHANGED_BATCHES_WARNING = (
     "the loader gives other batches in this pass than when the run was saved, so some samples come twice and others "
     "not at all: let its data set shuffle a copy and not itself, or give the loader a state_dict."
+)
+_CHANGED_DRAWS_WARNING = (
+    "the loader gives other batches in this pass than when the run was saved, and the random state of its persistent "
+    "workers cannot be restored: if they draw random numbers, set persistent_workers=False for an exact resumption."
 )
 
 
@@ -57,6 +62,7 @@ class LoaderPosition[Batch](Iterator[Batch]):
         self._pass: Iterator[Batch] | None = None
         self._start: RandomState | None = None  # the global random state at the start of the epoch
         self._drawn: list[Tensor] = []  # the states of the loader's generators at the start of the epoch
+        self._had_workers = False  # whether persistent workers were running at the start of the epoch
         self._first: list[int] | None = None  # fingerprints of the epoch's first batch
         self._loaded: dict[str, Any] | None = None
 
@@ -66,6 +72,7 @@ class LoaderPosition[Batch](Iterator[Batch]):
             if self._pass is None:
                 self._set_epoch()
                 self._start, self._drawn = RandomState(), self._generator_states()
+                self._had_workers = persistent_workers.are_running(self._loader)
                 self._pass = iter(self._loader)
             try:
                 batch = next(self._pass)
@@ -106,6 +113,7 @@ class LoaderPosition[Batch](Iterator[Batch]):
             "num_ranks": num_ranks(),
             "generators": self._drawn if has_begun else self._generator_states(),
             "start": self._start.state_dict() if has_begun and self._start is not None else None,
+            "had_workers": self._had_workers if has_begun else persistent_workers.are_running(self._loader),
             "first": self._first if has_begun and self.num_batches else None,
             "loader": self._loader.state_dict() if has_begun and self._keeps_position() else None,
         }
@@ -132,6 +140,9 @@ class LoaderPosition[Batch](Iterator[Batch]):
             self._loaded = None
 
     def _go_to(self, state: dict[str, Any]) -> None:
+        self._had_workers = state.get("had_workers", self.epoch > 0)  # an earlier version did not save it
+        if persistent_workers.is_persistent(self._loader) and not self._keeps_position():
+            self._restore_workers()
         for generator, drawn in zip(self._generators(), state.get("generators", ()), strict=False):
             generator.set_state(drawn)
         self._drawn = self._generator_states()
@@ -161,7 +172,16 @@ class LoaderPosition[Batch](Iterator[Batch]):
                         "give the loader of the run that was saved."
                     )
                 if number == 0 and self._first not in (None, _fingerprints(batch)):
-                    warn(_CHANGED_BATCHES_WARNING, CheckpointWarning)
+                    is_persistent = persistent_workers.is_persistent(self._loader)
+                    warn(_CHANGED_DRAWS_WARNING if is_persistent else _CHANGED_BATCHES_WARNING, CheckpointWarning)
+
+    def _restore_workers(self) -> None:
+        """Have persistent workers run if they did at the start of the saved epoch, whose order depends on that."""
+        if self._had_workers:
+            with kept_random_state():
+                persistent_workers.start(self._loader)
+        else:
+            persistent_workers.stop(self._loader)
 
     def _pass_over(self, seen: int) -> None:
         """Skip as many of the epoch's first batches as together hold at most ``seen`` samples."""
