@@ -36,7 +36,7 @@ def write(tmp_path, monkeypatch):
 
     yield write
     for name in set(sys.modules) - before:
-        if name.startswith("wavelet_job_") or name == "sibling":
+        if name.startswith("wavelet_job_") or name in {"mine", "sibling"}:
             del sys.modules[name]
 
 
@@ -100,6 +100,31 @@ def test_a_file_runs_as_a_module_not_as_a_script(write):
 def test_workers_are_forked_unless_the_file_chooses_a_start_method(write, text, method):
     load(write(f"{SMALL}import multiprocessing\n{text}"))
     assert multiprocessing.get_start_method() == method
+
+
+WITH_SPAWNED_WORKER = """
+import dataclasses
+
+class Numbers(list):
+    pass
+
+def job():
+    loader = torch.utils.data.DataLoader(Numbers(range(4)), 2, num_workers=1, multiprocessing_context="spawn")
+    return dataclasses.replace(small(), loader=loader)
+"""
+
+
+def test_a_spawned_worker_finds_the_files_classes(write):
+    path = write(SMALL + WITH_SPAWNED_WORKER)
+    load(path)  # as a benchmark does for another system
+    job = load(path)
+    assert [batch.tolist() for batch in job.loader] == [[0, 1], [2, 3]]
+
+
+@pytest.mark.parametrize("name", ["random", "random.v2"])
+def test_a_file_replaces_no_module_that_is_imported(write, name):
+    assert load(write(SMALL + "job = small", f"{name}.py")).name == name
+    assert sys.modules["random"] is random
 
 
 def test_a_path_relative_to_the_working_folder(write, monkeypatch, tmp_path):

@@ -15,6 +15,7 @@ from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from types import ModuleType
 from typing import Any, cast
+from weakref import WeakSet
 
 from wavelet._utils.phases import Phase, in_phase
 from wavelet._utils.signatures import signature_of
@@ -26,6 +27,9 @@ from wavelet.jobs.job import Job, set_seeds
 from wavelet.jobs.pretrained import text_job
 from wavelet.jobs.settings import FineTuning, TrainingData
 from wavelet.jobs.suite import named_job
+
+_job_modules: WeakSet[ModuleType] = WeakSet()
+"""The job files that have been run. A later one may take the name of one of these, but of no other module."""
 
 
 def built_in(name: str) -> Callable[..., Job]:
@@ -138,21 +142,28 @@ def _run(path: Path) -> ModuleType:
     folder = str(path.parent)
     if sys.path[:1] != [folder]:
         sys.path.insert(0, folder)
-    spec = spec_from_file_location(f"wavelet_job_{path.stem}", path)
+    spec = spec_from_file_location(_module_name(path), path)
     assert spec is not None and spec.loader is not None
     module = module_from_spec(spec)
     sys.modules[spec.name] = module  # dataclasses and pickle look up a class's module by name
+    _job_modules.add(module)
     _fork_by_default()
     with _blaming(path):
         spec.loader.exec_module(module)
     return module
 
 
+def _module_name(path: Path) -> str:
+    """Return the name under which a spawned worker can import the file, unless another module has that name."""
+    is_taken = path.stem in sys.modules and sys.modules[path.stem] not in _job_modules
+    return f"wavelet_job_{path.stem}" if is_taken or "." in path.stem else path.stem
+
+
 def _fork_by_default() -> None:
     """Start a loader's workers as forks of this process, where Python's default is a fork server.
 
-    That server's processes cannot import the job file's classes. They also lack this process's signal handlers, so the
-    Ctrl-C that should save a run would end them.
+    That server's processes cannot get the job file's lambdas or local classes. They also lack this process's signal
+    handlers, so the Ctrl-C that should save a run would end them.
     """
     if multiprocessing.get_all_start_methods()[0] == "forkserver":
         # Only the default changes. After `set_start_method`, the job file's own call of that function would raise.
