@@ -63,7 +63,9 @@ BatchSize = Annotated[int | None, typer.Option(min=1, help="Samples per batch.",
 Json = Annotated[Path | None, typer.Option("--json", metavar="FILE", help="Write the results as JSON.")]
 Report = Annotated[Path | None, typer.Option("--report", metavar="FILE", help="Write an HTML report.")]
 Force = Annotated[bool, typer.Option("--force", help="Overwrite existing files.")]
-Threads = Annotated[int | None, typer.Option(min=1, max=1024, help="Intra-op threads.", show_default="all cores")]
+Threads = Annotated[
+    int | None, typer.Option(min=1, max=1024, help="Intra-op threads.", show_default="OMP_NUM_THREADS, or all cores")
+]
 Device = Annotated[str | None, typer.Option(help="cpu, cuda, or cuda:1.", show_default="cpu")]
 Accumulate = Annotated[int, typer.Option(min=1, help="Batches to accumulate per update.")]
 
