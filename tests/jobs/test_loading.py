@@ -102,6 +102,13 @@ def test_workers_are_forked_unless_the_file_chooses_a_start_method(write, text, 
     assert multiprocessing.get_start_method() == method
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems spawn their workers")
+def test_workers_are_forked_after_the_process_has_made_a_lock(write):
+    multiprocessing.Lock()
+    load(write(f"{SMALL}job = small"))
+    assert multiprocessing.get_start_method() == "fork"
+
+
 WITH_SPAWNED_WORKER = """
 import dataclasses
 
@@ -125,6 +132,7 @@ def test_a_spawned_worker_finds_the_files_classes(write):
 def test_a_file_replaces_no_module_that_is_imported(write, name):
     assert load(write(SMALL + "job = small", f"{name}.py")).name == name
     assert sys.modules["random"] is random
+    assert name == "random" or name not in sys.modules  # it would pass for a submodule of `random`
 
 
 def test_a_path_relative_to_the_working_folder(write, monkeypatch, tmp_path):

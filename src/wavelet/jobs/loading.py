@@ -169,6 +169,8 @@ def _fork_by_default() -> None:
         # Only the default changes. After `set_start_method`, the job file's own call of that function would raise.
         context: Any = multiprocessing.context._default_context
         context._default_context = multiprocessing.get_context("fork")
+        if multiprocessing.get_start_method(allow_none=True) == "forkserver":
+            multiprocessing.set_start_method(None, force=True)  # any lock, as of a progress bar, fixes the old default
 
 
 @contextmanager
