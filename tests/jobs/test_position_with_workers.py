@@ -51,6 +51,62 @@ def test_persistent_workers_keep_the_order(num_taken, has_generator, resumed):
     assert [batch.tolist() for batch in again] == rest
 
 
+def test_a_loader_that_was_read_before_its_first_epoch_keeps_the_order():
+    """Its workers already run, although the position is in epoch 0."""
+    loader = with_persistent_workers()
+    next(iter(loader))
+    state, random_state, rest = saved_and_rest(loader, 2)
+    again = LoaderPosition(with_persistent_workers(), epochs=3)
+    again.load_state_dict(state)
+    torch.set_rng_state(random_state)
+    assert [batch.tolist() for batch in again] == rest
+
+
+class OwnPosition:
+    """Has persistent workers and its own state, as torchdata's loader does, and counts its passes."""
+
+    persistent_workers = True
+    num_passes = 0
+
+    def __iter__(self):
+        self.num_passes += 1
+        return iter([torch.zeros(1)] * 2)
+
+    def state_dict(self):
+        return {}
+
+    def load_state_dict(self, state):
+        pass
+
+
+def test_a_loader_with_its_own_position_is_not_read_to_start_its_workers():
+    state, *_ = saved_and_rest(OwnPosition(), 3)
+    loader = OwnPosition()
+    again = LoaderPosition(loader, epochs=3)
+    again.load_state_dict({**state, "had_workers": True})
+    next(again)
+    assert loader.num_passes == 1
+
+
+@pytest.mark.filterwarnings("ignore::wavelet.CheckpointWarning")
+@pytest.mark.parametrize("has_generator", [False, True])
+def test_resumed_workers_do_not_repeat_the_first_epochs_random_numbers(has_generator):
+    def new_position():
+        set_seeds(0)
+        generator = torch.Generator().manual_seed(1) if has_generator else None
+        return LoaderPosition(with_persistent_workers(Jittered(), generator=generator), epochs=2)
+
+    first = new_position()
+    before = torch.cat(list(itertools.islice(first, 7)))  # one batch into the second epoch
+    state, random_state = first.state_dict(), torch.get_rng_state()
+    again = new_position()
+    again.load_state_dict(state)
+    torch.set_rng_state(random_state)
+    after = torch.cat(list(again))
+    assert len(after) == 18
+    assert not torch.isin(after[:, 1:], before[:, 1:]).any()
+
+
 def test_persistent_workers_go_on_after_the_last_epoch():
     set_seeds(0)
     *_, whole = saved_and_rest(with_persistent_workers(), 4)

@@ -142,9 +142,9 @@ class LoaderPosition[Batch](Iterator[Batch]):
     def _go_to(self, state: dict[str, Any]) -> None:
         self._had_workers = state.get("had_workers", self.epoch > 0)  # an earlier version did not save it
         if persistent_workers.is_persistent(self._loader) and not self._keeps_position():
+            self._restore_generators(state)  # or new workers would get the seed of the first epoch's
             self._restore_workers()
-        for generator, drawn in zip(self._generators(), state.get("generators", ()), strict=False):
-            generator.set_state(drawn)
+        self._restore_generators(state)
         self._drawn = self._generator_states()
         self._num_samples = state.get("num_samples", 0)  # an earlier version did not save it
         if state["start"] is None:  # saved between two epochs
@@ -174,6 +174,10 @@ class LoaderPosition[Batch](Iterator[Batch]):
                 if number == 0 and self._first not in (None, _fingerprints(batch)):
                     is_persistent = persistent_workers.is_persistent(self._loader)
                     warn(_CHANGED_DRAWS_WARNING if is_persistent else _CHANGED_BATCHES_WARNING, CheckpointWarning)
+
+    def _restore_generators(self, state: dict[str, Any]) -> None:
+        for generator, drawn in zip(self._generators(), state.get("generators", ()), strict=False):
+            generator.set_state(drawn)
 
     def _restore_workers(self) -> None:
         """Have persistent workers run if they did at the start of the saved epoch, whose order depends on that."""

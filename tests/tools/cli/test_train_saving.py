@@ -386,17 +386,28 @@ def test_terminated_ranks(path, tmp_path, monkeypatch):
     assert f"wavelet: ended by SIGTERM: step {reached} is saved in run. {HOW_TO_RESUME}\n" in printed
 
 
+CTRL_C_IN_THE_SECOND_EPOCH = """
+import itertools, os, signal
+
+calls = itertools.count(1)
+
+
+def mse_loss(outputs, targets):
+    if next(calls) == 7:
+        os.killpg(os.getpid(), signal.SIGINT)
+    return torch.nn.functional.mse_loss(outputs, targets)
+"""
+
+
 @pytest.mark.distributed
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems spawn their workers")
 def test_ranks_with_workers_save_at_ctrl_c(path, tmp_path, monkeypatch):
     """A terminal signals every process. Each rank still needs its workers until both have reached the same step."""
     monkeypatch.chdir(tmp_path)
-    Path(path).write_text(JOB.replace("DataLoader(data,", "DataLoader(data, num_workers=1,", 1))
+    with_workers = JOB.replace("DataLoader(data,", "DataLoader(data, num_workers=1,", 1)
+    Path(path).write_text(with_workers + CTRL_C_IN_THE_SECOND_EPOCH)
     endless = "--steps", 100_000_000, "--every", 3
     with ranks.commanded("train", path, "--save", "run", *endless, function=in_a_session_of_its_own) as processes:
-        wait_for_checkpoints(tmp_path / "run", *processes)
-        for process in processes:
-            os.killpg(process.pid, signal.SIGINT)
         printed = "".join(process.communicate()[0].decode() for process in processes)
     reached = library.Checkpoints(tmp_path / "run").latest()
     assert f"wavelet: interrupted: step {reached} is saved in run. {HOW_TO_RESUME}\n" in printed

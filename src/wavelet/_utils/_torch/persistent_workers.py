@@ -15,7 +15,10 @@ def are_running(loader: Any) -> bool:
 
 
 def start(loader: Any) -> None:
-    """Start the workers, which draws random numbers. A subclass that yields does so only for its first batch."""
+    """Start the workers, which draws random numbers.
+
+    This reads a batch, since a subclass whose ``__iter__`` is a generator starts no worker until then.
+    """
     next(iter(loader), None)
 
 
