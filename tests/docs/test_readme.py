@@ -57,10 +57,10 @@ def test_a_script_prints_the_published_table(monkeypatch, name):
 def test_the_whole_runs_with_bf16_units(monkeypatch):
     monkeypatch.syspath_prepend(str(ROOT / "benchmarks"))
     script = importlib.import_module("speed.whole_runs.run")
-    for suffix in "", script.BF16:
-        rows = script.table_of(script.RESULTS.with_name(script.harness.WITH_BF16_UNITS), suffix)
-        assert len(rows) == len(script.MODELS) + 1
-        assert_published(rows)
+    for precision, suffix in ("float32", ""), ("bf16", script.BF16):
+        (name, _, *cells), _ = script.table_of(script.RESULTS.with_name(script.harness.WITH_BF16_UNITS), suffix)
+        assert name == "`own_loop`"
+        assert_published([[precision, *cells]])
 
 
 def test_the_whole_runs(monkeypatch):
