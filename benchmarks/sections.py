@@ -57,7 +57,7 @@ SECTIONS = {
     "waves": "benchmarks/multi_rank/waves/run.py DATA",
     "two_hosts-all": f"{_TWO_HOSTS} --rounds 3 --unlimited-rounds 0",
     "two_hosts-variants": (
-        f"{_TWO_HOSTS} --rounds 3 --models resnet-50 minilm --systems default exact neighbour hook "
+        f"{_TWO_HOSTS} --rounds 8 --models resnet-50 minilm --systems default exact neighbour hook "
         "--json benchmarks/papers/two_hosts/variants.json"
     ),
     "two_hosts-simulated": "benchmarks/papers/two_hosts/simulate.py",
