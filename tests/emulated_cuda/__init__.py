@@ -2,7 +2,8 @@
 
 Real are the device type, CUDA autocast, autograd's device thread, the errors for mixed devices, a random generator of
 the device's own, and what is allocated. Kernel launches and host waits are counted. A copy to the host that does not
-block arrives only at the next wait. Streams, TF32, the caching allocator and NCCL are not emulated.
+block arrives only at the next wait. CUDA graphs have a strict stand-in. Streams, TF32, the caching allocator and NCCL
+are not emulated.
 
 `install` cannot be undone, so tests use `tests.emulated_cuda.worker.on_cuda`, which runs them in another process.
 """

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import torch
 
+from . import graphs
 from .gpu import gpu
 
 _BYTES = 80 * 2**30
@@ -78,6 +79,9 @@ def replace():
         "is_bf16_supported": lambda including_emulation=True: including_emulation or PROPERTIES.major >= 8,
         "Stream": Stream,
         "Event": Event,
+        "CUDAGraph": graphs.CUDAGraph,
+        "graph_pool_handle": graphs.graph_pool_handle,
     }
+    torch._C._cuda_clearCublasWorkspaces = lambda: None
     vars(torch.cuda).update(functions, _initialized=True, default_generators=(gpu.generator,))
     vars(torch.cuda.random).update({key: each for key, each in functions.items() if key in vars(torch.cuda.random)})

@@ -24,11 +24,47 @@ class Counts:
     launches: int = 0
     operations: int = 0
     peak: int = 0
+    captures: int = 0
+    replays: int = 0
+
+
+class Generator:
+    """As on a GPU, the numbers follow from a seed and an offset."""
+
+    def __init__(self):
+        self.manual_seed(0)
+
+    def manual_seed(self, seed):
+        self._seed, self._offset = seed % 2**64, 0
+        return self
+
+    def initial_seed(self):
+        return self._seed
+
+    def get_offset(self):
+        return self._offset
+
+    def set_offset(self, offset):
+        assert offset % 4 == 0
+        self._offset = offset
+        return self
+
+    def get_state(self):
+        return torch.tensor([self._seed, self._offset], dtype=torch.uint64, device="cpu").view(torch.uint8)
+
+    def set_state(self, state):
+        self._seed, self._offset = state.view(torch.uint64).tolist()
+        return self
+
+    def next_seed(self):
+        self._offset += 4
+        return hash((self._seed, self._offset // 2**32, self._offset % 2**32)) % 2**63
 
 
 class Gpu:
     def __init__(self):
-        self.counts, self.generator = Counts(), torch.Generator()
+        self.counts, self.generator = Counts(), Generator()
+        self.capture = None
         self.arriving = []
         self.failed_assertion = ""
 
@@ -50,6 +86,8 @@ class Gpu:
     def wait(self):
         """The host waits until the device is idle."""
         self.require_alive()
+        if self.capture is not None:
+            raise RuntimeError("CUDA error: operation not permitted when stream is capturing")
         places = (f"{frame.f_code.co_filename}:{line}" for frame, line in traceback.walk_stack(None))
         inner = str(_TORCH), str(Path(__file__).parent)
         self.counts.waits[next((each for each in places if not each.startswith(inner)), "autograd")] += 1
@@ -70,11 +108,10 @@ class Gpu:
     def drawing(self):
         """Let a CPU kernel draw from the device's generator."""
         before = torch.default_generator.get_state()
-        torch.default_generator.set_state(self.generator.get_state())
+        torch.default_generator.manual_seed(self.generator.next_seed())
         try:
             yield
         finally:
-            self.generator.set_state(torch.default_generator.get_state())
             torch.default_generator.set_state(before)
 
 

@@ -38,7 +38,8 @@ def register():
         for operator, kernel in attention.KERNELS.items():
             operators.impl(operator, partial(_launch, operator, kernel=kernel), "CUDA")
         operators.impl("record_stream", lambda *_: None, "CUDA")
-        operators.impl("scaled_dot_product_attention", attention.fused, "AutogradCUDA")
+        for key in "CUDA", "AutogradCUDA":
+            operators.impl("scaled_dot_product_attention", attention.fused, key)
         for name in _COLLECTIVES:
             collectives.impl(name, partial(_collective, getattr(torch.ops.c10d, name)), "CUDA")
 
@@ -68,7 +69,7 @@ def _tensors(value):
     return found
 
 
-def _on_host(value):
+def _on_host(value, *, only_reads=False):
     if isinstance(value, torch.device):
         return CPU
     if not (isinstance(value, Tensor) and value.is_cuda):
@@ -76,7 +77,8 @@ def _on_host(value):
     if not value.numel():
         return torch.empty(value.shape, dtype=value.dtype, device=CPU)
     storage = value.untyped_storage()
-    memory = torch._C._construct_storage_from_data_pointer(storage.data_ptr(), CPU, storage.nbytes())
+    address = torch._C._data_address(value) if only_reads else storage.data_ptr()  # which copies a shared storage
+    memory = torch._C._construct_storage_from_data_pointer(address, CPU, storage.nbytes())
     alias = torch.empty(0, dtype=value.dtype, device=CPU)
     return alias.set_(memory, value.storage_offset(), value.shape, value.stride())
 
@@ -88,10 +90,14 @@ def _launch(operator, *args, kernel=None, **kwargs):
     is_indexed_slowly = name in _INDEXING and any(each.is_cpu or each.dtype == torch.bool for each in _tensors(args[1]))
     if name in _WAIT or name.startswith("_unique") or is_indexed_slowly:
         gpu.wait()
-    originals = {}
+    originals, written = {}, _written(operator, args, kwargs)
+    for tensor in written:
+        _on_host(tensor)
+    if gpu.capture is not None:
+        return _capture(operator, kernel or operator, args, kwargs, written)
 
     def lend(value):
-        alias = _on_host(value)
+        alias = _on_host(value, only_reads=True)
         originals[id(alias)] = alias, value
         return alias
 
@@ -107,21 +113,76 @@ def _launch(operator, *args, kernel=None, **kwargs):
         is_new = value.untyped_storage().resizable() and not value._is_view()
         return gpu.adopt(value if is_new else value.clone())
 
-    is_random = torch.Tag.nondeterministic_seeded in operator.tags
-    with torch.no_grad(), torch._C.DisableTorchFunction(), gpu.drawing() if is_random else nullcontext():
-        run = kernel or operator
-        try:
-            result = run(*_map(lend, args), **_map(lend, kwargs))
-        except (IndexError, RuntimeError) as error:
-            if _ASSERTED.search(str(error)):
-                gpu.failed_assertion = f"{name}: {error}"
-            if "type 'Tensor'" not in str(error):
-                raise
-            result = operator.overloadpacket(*_map(lend, args), **_map(lend, kwargs))  # a number in a tensor's place
-        result = _map(take, result)
+    with torch.no_grad(), torch._C.DisableTorchFunction():
+        result = _map(take, _run(operator, kernel or operator, _map(lend, args), _map(lend, kwargs)))
     made = _tensors(result) or given
     gpu.counts.launches += not name.startswith("empty") and any(each.numel() for each in made)
     gpu.counts.operations += _operations(name, args, made)
+    return result
+
+
+def _run(operator, kernel, args, kwargs):
+    names = [argument.name for argument in operator._schema.arguments]
+    rate = dict(zip(names, args, strict=False)).get("dropout_p", 0 if "dropout_p" in names else 1)
+    draws = rate and torch.Tag.nondeterministic_seeded in operator.tags and "backward" not in operator.name()
+    with gpu.drawing() if draws else nullcontext():
+        try:
+            return kernel(*args, **kwargs)
+        except (IndexError, RuntimeError) as error:
+            if _ASSERTED.search(str(error)):
+                gpu.failed_assertion = f"{operator.overloadpacket.__name__}: {error}"
+            if "type 'Tensor'" not in str(error):
+                raise
+            return operator.overloadpacket(*args, **kwargs)  # a number in a tensor's place
+
+
+def _written(operator, args, kwargs):
+    arguments = operator._schema.arguments
+    given = dict(zip((argument.name for argument in arguments), args, strict=False)) | kwargs
+    is_update = given.get("training", False)  # BatchNorm's schema does not declare its writes
+    names = [each.name for each in arguments if each.is_write or (is_update and each.name.startswith("running_"))]
+    return _tensors([given.get(name) for name in names])
+
+
+def _capture(operator, kernel, args, kwargs, written):
+    """Record a kernel. It runs once on copies of what it writes, only to show the forms of its results."""
+    graph, originals = gpu.capture, {}
+    graph.before_kernel()
+
+    def for_trial(value):
+        alias = _on_host(value, only_reads=True)
+        if any(value is tensor for tensor in written):
+            alias = alias.clone()
+            originals[id(alias)] = alias, value
+        elif isinstance(value, Tensor) and value.is_cuda and value.dtype in (torch.int32, torch.int64):
+            alias = torch.zeros_like(alias)  # it may not have its values yet, and zero is a valid index
+        return alias
+
+    state, targets = gpu.generator.get_state(), []
+
+    def take(value):
+        if not isinstance(value, Tensor):
+            return value
+        if id(value) in originals:
+            targets.append(None)
+            own = originals[id(value)][1]
+            return own if own.shape == value.shape else own.resize_(value.shape)  # an out= argument
+        targets.append(value.clone())
+        return graph.allocate(targets[-1])
+
+    with torch.no_grad(), torch._C.DisableTorchFunction():
+        trial = [_map(for_trial, each) for each in (args, kwargs)]
+        result = _map(take, _run(operator, kernel, *trial))
+        fixed = [_map(partial(_on_host, only_reads=True), each) for each in (args, kwargs)]
+    gpu.generator.set_state(state)
+
+    def work():
+        for target, found in zip(targets, _tensors(_run(operator, kernel, *fixed)), strict=True):
+            if target is not None:
+                target.copy_(found)
+
+    if not operator.overloadpacket.__name__.startswith("empty"):
+        graph.record(work)
     return result
 
 
@@ -142,11 +203,15 @@ def _require_one_device(name, given, kwargs):
 
 def _copy(operator, target, source, non_blocking=False):
     source = source if isinstance(source, Tensor) else torch.tensor(source, device=CPU)
+    if gpu.capture is not None and target.numel():
+        if target.is_cuda != source.is_cuda:
+            gpu.wait()
+        return _capture(operator, operator, (target, source), {}, [target])
     gpu.counts.launches += bool(target.numel())
     if target.is_cuda != source.is_cuda and target.numel() and not non_blocking:
         gpu.wait()
     with torch.no_grad(), torch._C.DisableTorchFunction():
-        _on_host(target).copy_(_on_host(source))
+        _on_host(target).copy_(_on_host(source, only_reads=True))
         if target.is_cpu and non_blocking and target.is_contiguous():
             gpu.arriving.append((target, target.clone()))
             target.data.fill_(math.nan if target.is_floating_point() else 1)

@@ -6,6 +6,7 @@
 #include <torch/csrc/distributed/c10d/reducer_timer.hpp>
 
 #include <mutex>
+#include <unordered_map>
 
 namespace {
 
@@ -17,20 +18,26 @@ int64_t allocated = 0, peak = 0;
 struct Block {
   c10::DataPtr memory;
   int64_t bytes;
-
-  Block(c10::DataPtr given, size_t size) : memory(std::move(given)), bytes((size + 511) / 512 * 512) {
-    std::lock_guard guard(counting);
-    peak = std::max(peak, allocated += bytes);
-  }
-  ~Block() {
-    std::lock_guard guard(counting);
-    allocated -= bytes;
-  }
 };
 
+auto& blocks = *new std::unordered_multimap<void*, Block>;
+
+void release(void* address) {
+  std::lock_guard guard(counting);
+  auto block = blocks.find(address);
+  allocated -= block->second.bytes;
+  blocks.erase(block);
+}
+
+// As on a GPU, a pointer is its own context, so that torch can copy its memory on a write.
 c10::DataPtr on_device(c10::DataPtr memory, size_t size) {
   void* address = memory.get();
-  return {address, new Block(std::move(memory), size), [](void* block) { delete static_cast<Block*>(block); }, device};
+  if (!address) return {nullptr, device};
+  int64_t bytes = (size + 511) / 512 * 512;
+  std::lock_guard guard(counting);
+  peak = std::max(peak, allocated += bytes);
+  blocks.emplace(address, Block{std::move(memory), bytes});
+  return {address, address, release, device};
 }
 
 struct Allocator final : c10::Allocator {

@@ -3,6 +3,7 @@
 import atexit
 import functools
 import importlib
+import inspect
 import json
 import os
 import shutil
@@ -40,6 +41,21 @@ def on_cuda(test):
             pytest.fail(failure, pytrace=False)
 
     return send
+
+
+def on_each_gpu(test):
+    """As `on_cuda`, with a second case that ``pytest -m cuda`` runs on a real GPU."""
+    emulated, signature = on_cuda(test), inspect.signature(test)
+
+    def run(gpu_kind, **arguments):
+        return (test if gpu_kind == "real" else emulated)(**arguments)
+
+    functools.update_wrapper(run, test)
+    gpu_kind = inspect.Parameter("gpu_kind", inspect.Parameter.KEYWORD_ONLY)
+    run.__signature__ = signature.replace(parameters=[*signature.parameters.values(), gpu_kind])
+    needs_gpu = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
+    real = pytest.param("real", marks=[pytest.mark.cuda, needs_gpu])
+    return pytest.mark.parametrize("gpu_kind", ["emulated", real])(run)
 
 
 @functools.cache

@@ -74,7 +74,7 @@ class CheckpointedBlock:
         finally:
             self._twins = None
             if forward is not None:
-                forward.masks.clear()
+                forward.forget_masks()
 
     def operand(self, tensor: Substitute) -> Substitute:
         """Return the tensor that an operator inside the block gets in the place of a substitute."""

@@ -9,7 +9,7 @@ import torch
 
 from wavelet._utils._torch.ambient import has_usual_dispatch
 from wavelet._utils._torch.lookups import finish_updates
-from wavelet.tape.held import HeldTensor
+from wavelet.tape.held import HeldTensor, TensorMemo
 from wavelet.tape.learning import Experience
 from wavelet.tape.savings import Savings
 
@@ -37,6 +37,10 @@ class ModelState:
         switches: The user's options.
         mean_weight_size: The mean number of elements in the weight of a linear or convolutional layer.
         padding_ids: The ``padding_idx`` of the model's embeddings.
+
+    Attributes:
+        stacks: The `wavelet.tape.programs.stacks.Stacks` of repeated blocks, from the first forward on a GPU on.
+        has_attention_dropout: Whether a forward on a GPU has called attention with dropout.
     """
 
     def __init__(self, switches: Switches, mean_weight_size: float, padding_ids: frozenset[int]) -> None:
@@ -45,6 +49,8 @@ class ModelState:
         self.padding_ids = padding_ids
         self.savings = Savings()
         self.training, self.evaluation = Experience(), Experience()
+        self.stacks: Any = None
+        self.has_attention_dropout = False
         self._callers: frozenset[threading.Thread] = frozenset()
 
     def note_caller(self) -> bool:
@@ -59,15 +65,22 @@ class ForwardPass:
     Args:
         model: The state of the model that the module belongs to.
         savings: Where the forward counts.
+        is_passive: Whether only programs begin to pack, so that operators on ordinary tensors are left to torch.
+        watches_attention: Whether attention with dropout on a GPU gets the packed kernel's masks.
 
     Attributes:
         paused: The layers that must not begin to pack. A recomputation must see the same ones as its forward.
         masks: The attention masks that the kernel has read, by their ids. Most models pass one mask to all layers.
         has_lazy_layers: Whether a layer has returned a lazy tensor.
+        memo: What was derived from the masks and the other inputs that a GPU's blocks share.
+        programs: On a GPU, the `wavelet.tape.programs.blocks.BlockCalls` that runs the repeated blocks.
     """
 
-    def __init__(self, model: ModelState, savings: Savings) -> None:
+    def __init__(
+        self, model: ModelState, savings: Savings, *, is_passive: bool = False, watches_attention: bool = False
+    ) -> None:
         self.model = model
+        self.is_passive, self.watches_attention = is_passive, watches_attention
         self.switches, self.savings = model.switches, savings
         self.experience = model.training if torch.is_grad_enabled() else model.evaluation
         self.number = self.experience.num_forwards
@@ -77,6 +90,13 @@ class ForwardPass:
         self.is_audited = bool(self.switches.audit and num_forwards % self.switches.audit == 0)
         self.has_lazy_layers = False
         self.masks: dict[int, HeldTensor] = {}
+        self.memo = TensorMemo()
+        self.programs: Any = None
+
+    def forget_masks(self) -> None:
+        """Let go of what the layers have shared, once they have all run."""
+        self.masks.clear()
+        self.memo.clear()
 
     def run(self, func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Run an operator on ordinary tensors, by the first handler that takes it, or else by torch."""

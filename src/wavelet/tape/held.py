@@ -1,12 +1,13 @@
 """Keeps an ordinary operand as it is now, for an operator that may run later."""
 
+from collections.abc import Callable, Hashable
 from typing import Any
 from weakref import WeakValueDictionary
 
 import torch
 from torch import Tensor, nn
 
-from wavelet._utils._torch.copy_on_write import address_of, lazy_clone, storage_id_of
+from wavelet._utils._torch.copy_on_write import address_of, lazy_clone, lazy_clones_on_gpu, storage_id_of
 from wavelet._utils._torch.tensors import base_of, version_of
 from wavelet.tape.errors import LazyTensorError
 
@@ -18,16 +19,17 @@ _WORD_BYTES = 8
 class HeldTensor:
     """An operand and a copy of it. A weight's copy shares its memory until either is written.
 
-    A quantized weight gets no copy, since its kernels ask for write access, and nothing trains it.
+    A quantized weight gets no copy, since its kernels ask for write access, and nothing trains it. The caller may pass
+    a ``copy`` that it has made already.
     """
 
     __slots__ = "__weakref__", "_facts", "_storage_id", "_version", "copy", "tensor"
 
-    def __init__(self, tensor: Tensor) -> None:
+    def __init__(self, tensor: Tensor, copy: Tensor | None = None) -> None:
         self.tensor = tensor
         self._version = version_of(tensor)
         self._facts = _facts_of(tensor)
-        self.copy = _copy_of(tensor)
+        self.copy = _copy_of(tensor) if copy is None else copy
         self._storage_id = None if self.copy is None else storage_id_of(tensor)
 
     @property
@@ -68,7 +70,36 @@ class HeldTensor:
             return True
         if 0 in copy.stride():
             tensor, copy = distinct_part(tensor), distinct_part(copy)
-        return _have_same_bits(tensor, copy)
+        return have_same_bits(tensor, copy)
+
+
+class TensorMemo:
+    """Remembers what was derived from a GPU's tensors. It notices a write without a wait, since that moves the tensor."""
+
+    def __init__(self) -> None:
+        self._entries: dict[int, tuple[Tensor | None, Tensor | None, dict[Hashable, Any]]] = {}
+
+    def get[Value](self, tensor: Tensor | None, key: Hashable, derive: Callable[[], Value]) -> Value:
+        """Return what ``derive`` has returned for this key and this tensor as it is now, or call it."""
+        _, copy, values = self._entries.get(id(tensor), (None, None, None))
+        if values is None or (tensor is not None and not _shares_memory(tensor, copy)):
+            copies = None if tensor is None else lazy_clones_on_gpu([tensor])
+            values = {}
+            self._entries[id(tensor)] = tensor, copies[0] if copies else None, values
+        if key not in values:
+            values[key] = derive()
+        value: Value = values[key]
+        return value
+
+    def clear(self) -> None:
+        """Let go of all tensors."""
+        self._entries.clear()
+
+
+def _shares_memory(tensor: Tensor, copy: Tensor | None) -> bool:
+    if copy is None:
+        return False
+    return address_of(tensor) == address_of(copy) and tensor.shape == copy.shape and tensor.stride() == copy.stride()
 
 
 _HELD_BY_ID: WeakValueDictionary[int, HeldTensor] = WeakValueDictionary()
@@ -123,7 +154,8 @@ def _is_weight(tensor: Tensor) -> bool:
 def _copy_of(tensor: Tensor) -> Tensor | None:
     if type(tensor) not in (Tensor, nn.Parameter):
         return None
-    if tensor.numel() > SMALL and _is_weight(tensor):
+    # Comparing with a real copy would wait for a GPU, however small it is.
+    if (tensor.numel() > SMALL or (tensor.is_cuda and tensor.is_floating_point())) and _is_weight(tensor):
         if not tensor.is_floating_point():
             return None
         if (clone := lazy_clone(tensor)) is not None:
@@ -133,7 +165,7 @@ def _copy_of(tensor: Tensor) -> Tensor | None:
     return tensor.clone()
 
 
-def _have_same_bits(first: Tensor, second: Tensor) -> bool:
+def have_same_bits(first: Tensor, second: Tensor) -> bool:
     """Compare wide integers, which is faster than comparing the elements, and under which NaN equals itself."""
     octets = [tensor.detach().resolve_conj().resolve_neg().contiguous().flatten() for tensor in (first, second)]
     octets = [vector.as_strided(vector.shape, (1,)).view(torch.uint8) for vector in octets]

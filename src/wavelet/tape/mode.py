@@ -6,6 +6,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 
 from wavelet._utils._torch.ambient import dynamo_callback, never_compiled, without_function_mode
@@ -14,7 +15,7 @@ from wavelet._utils._torch.lookups import AwaitsUpdate, finish_updates
 from wavelet.tape import dispatch  # noqa: F401  (it gives lazy tensors their operators)
 from wavelet.tape.forward import ForwardPass, here
 from wavelet.tape.images import dispatch as image_dispatch  # noqa: F401  (it does so for image tensors)
-from wavelet.tape.kernels import attention, dropout  # noqa: F401  (they register their handlers)
+from wavelet.tape.kernels import attention, dropout, packed_attention  # noqa: F401  (they register their handlers)
 from wavelet.tape.rulebook import COMPOSITES
 from wavelet.tape.substitute import Substitute
 
@@ -27,7 +28,8 @@ class ForwardMode(TorchFunctionMode):
 
     @never_compiled(callees_too=False)
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if torch.compiler.is_compiling() or dynamo_callback():
+        is_left_to_torch = self._forward.is_passive and func is not F.scaled_dot_product_attention
+        if is_left_to_torch or torch.compiler.is_compiling() or dynamo_callback():
             return func(*args, **(kwargs or {}))
         kwargs = with_dropped_arguments(func, kwargs)
         if func in COMPOSITES:
@@ -51,10 +53,11 @@ def without_mode() -> AbstractContextManager[None]:
 def inside(forward: ForwardPass | None, **state: Any) -> Iterator[None]:
     """Run code as part of a forward, or of none. The ``state`` replaces further attributes of `here`."""
     state["forward"] = forward
+    has_mode = forward is not None and (forward.watches_attention or not forward.is_passive)
     before = {name: getattr(here, name) for name in state}
     try:
         vars(here).update(state)
-        with without_mode(), nullcontext() if forward is None else ForwardMode(forward):
+        with without_mode(), ForwardMode(forward) if forward and has_mode else nullcontext():
             yield
     finally:
         vars(here).update(before)

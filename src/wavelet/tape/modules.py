@@ -13,7 +13,7 @@ from torch.nn import functional as F
 
 from wavelet._utils._torch.ambient import dynamo_callback, has_usual_dispatch, never_compiled, num_function_modes
 from wavelet._utils._torch.interception import saved_tensor_hooks
-from wavelet._utils._torch.modules import child_table, has_any_hooks, parameter_table
+from wavelet._utils._torch.modules import child_table, has_any_hooks, is_cache, parameter_table
 from wavelet.batch import cost
 from wavelet.tape import aging
 from wavelet.tape.call import OperatorCall
@@ -24,6 +24,8 @@ from wavelet.tape.learning import layer_of
 from wavelet.tape.mode import inside, without_mode
 from wavelet.tape.padding import CallFrame, named_tensors
 from wavelet.tape.parts import Packed
+from wavelet.tape.programs.blocks import BlockCalls
+from wavelet.tape.programs.stacks import against_programs, may_have_attention_dropout, stacks_of
 from wavelet.tape.rows import LazyRows
 from wavelet.tape.rulebook import library_rule
 from wavelet.tape.rules.operands import as_rows, leading_part
@@ -36,6 +38,8 @@ MARK = "_wavelet"
 """The attribute that each module of an optimized model has. Its ``state`` is the model's `ModelState`."""
 _MIN_LAYER_WORK = 20
 """The work of a mean layer, in `cost.MIN_WORK`, from which a forward pays for intercepting its operators."""
+_MIN_LAYER_WORK_ON_GPU = 20_000
+"""The same for packing on a GPU. Such a layer's forward and backward take about as long as its operators' rules."""
 _MAX_FEATURES = 1024
 """An input whose last dimension is longer, such as a waveform, counts as several tokens."""
 _OBJECTS_PER_COLLECTION = 100_000
@@ -64,7 +68,7 @@ def intercepting(original: _Call) -> _Call:
     def call_module(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
         if torch.compiler.is_compiling() or here.is_idle or dynamo_callback():
             return original(module, *args, **kwargs)
-        if here.forward is not None and num_function_modes():
+        if here.forward is not None and (num_function_modes() or here.forward.is_passive):
             return _call_inside(original, module, args, kwargs)
         mark = module.__dict__.get(MARK)
         claim = scope_of(module)(module, None if mark is None else mark.state)
@@ -80,11 +84,15 @@ def _call_outermost(original: _Call, module: Any, claim: Claim, args: Any, kwarg
     tensors = [tensor for _, tensor in named_tensors((args, kwargs), depth=4)]
     if not tensors and not claim.obstacle:  # the batch is an object of the user's, so the submodules decide
         return original(module, *args, **kwargs)
-    has_cache = kwargs.get("past_key_values") is not None or any(_is_cache(arg.__class__) for arg in kwargs.values())
+    has_cache = kwargs.get("past_key_values") is not None or any(is_cache(arg.__class__) for arg in kwargs.values())
     shows_all_tokens = has_cache or kwargs.get("output_attentions") is True
     if shows_all_tokens:  # or each generated token would unpack an encoder's output again
         unwrapped(tuple(tensors), {}, "a forward with a cache or with output_attentions")
-    if obstacle := claim.obstacle or _obstacle(module, model, tensors, has_cache=has_cache):
+    large = [tensor for tensor in tensors if _is_large(module, model, tensor)]
+    is_on_gpu = bool(large) and all(tensor.is_cuda for tensor in large)
+    is_passive = is_on_gpu and not _gains_from_rules_on_gpu(model, large)
+    obstacle = claim.obstacle or _obstacle(module, model, large, has_cache=has_cache)
+    if obstacle := obstacle or (against_programs(model, module) if is_passive else ""):
         savings.unoptimized[obstacle] += 1
         here.is_idle = True
         try:
@@ -92,7 +100,10 @@ def _call_outermost(original: _Call, module: Any, claim: Claim, args: Any, kwarg
         finally:
             here.is_idle = False
     against_packing = _against_packing(model, shows_all_tokens=shows_all_tokens)
-    forward = ForwardPass(model, savings)
+    watches_attention = is_on_gpu and (not is_passive or may_have_attention_dropout(model, module))
+    forward = ForwardPass(model, savings, is_passive=is_passive, watches_attention=watches_attention)
+    if is_on_gpu and not against_programs(model, module):
+        forward.programs = BlockCalls(stacks_of(model), against_packing)
     if here.block is None:
         aging.end_old_tapes(model)
     calls = CallFrame(None, model, module, args, kwargs)
@@ -100,21 +111,16 @@ def _call_outermost(original: _Call, module: Any, claim: Claim, args: Any, kwarg
         with _with_fewer_collections(), inside(forward, calls=calls, may_pack=not against_packing):
             return _rule_for(module.__class__)(original, module, args, kwargs)
     finally:
-        forward.masks.clear()
+        if forward.programs is not None:
+            forward.programs.finish()
+        forward.forget_masks()
         has_tokens = not all(tensor.dtype.is_floating_point for tensor in tensors)
-        if not forward.has_lazy_layers and (has_tokens or forward.paused):
+        if not forward.has_lazy_layers and not is_passive and (has_tokens or forward.paused):
             savings.unskipped[against_packing or (_PAUSED if forward.paused else _NO_PADDING)] += 1
 
 
-@lru_cache(maxsize=1024)
-def _is_cache(kind: type) -> bool:
-    """Whether this is one of the caches of transformers, whose versions pass them under several names."""
-    return any(base.__name__ == "Cache" and base.__module__.startswith("transformers.") for base in kind.__mro__)
-
-
-def _obstacle(module: nn.Module, model: ModelState, tensors: list[Tensor], *, has_cache: bool) -> str:
+def _obstacle(module: nn.Module, model: ModelState, large: list[Tensor], *, has_cache: bool) -> str:
     """Return why torch runs a call alone. The values of its inputs do not count, since dropout masks depend on this."""
-    large = [tensor for tensor in tensors if _is_large(module, model, tensor)]
     if not large:
         return _TOO_SMALL
     if not model.switches.skip and not any(tensor.is_cpu for tensor in large):  # the kernels are for the CPU
@@ -122,6 +128,12 @@ def _obstacle(module: nn.Module, model: ModelState, tensors: list[Tensor], *, ha
     if has_cache and not module.training:
         return _GENERATES
     return "" if has_usual_dispatch() else _OBSERVED
+
+
+def _gains_from_rules_on_gpu(model: ModelState, large: list[Tensor]) -> bool:
+    """Whether a GPU's layers should pack one by one where they have no program, which triples the host's work."""
+    work = 2 * max(map(_num_tokens, large)) * model.mean_weight_size
+    return bool(model.switches.skip) and work >= _MIN_LAYER_WORK_ON_GPU * cost.MIN_WORK
 
 
 def _against_packing(model: ModelState, *, shows_all_tokens: bool) -> str:
@@ -169,10 +181,12 @@ def _call_inside(original: _Call, module: Any, args: Any, kwargs: Any) -> Any:
     call = _rule_for(module.__class__)
     if not child_table(module):
         return call(original, module, args, kwargs)
-    assert here.forward is not None
-    outer = here.calls
-    here.calls = CallFrame(outer, here.forward.model, module, args, kwargs)
+    forward, outer = here.forward, here.calls
+    assert forward is not None
+    here.calls = CallFrame(outer, forward.model, module, args, kwargs)
     try:
+        if forward.programs is not None and call is _call_plainly:
+            return forward.programs.call(forward, original, module, args, kwargs)
         return call(original, module, args, kwargs)
     finally:
         here.calls = outer

@@ -42,7 +42,7 @@ _DTYPES = torch.bool, torch.uint8, torch.int8, torch.int32, torch.int64, torch.f
 class CallFrame:
     """The arguments of one running call of a module, which are examined only if a layer asks for the padding."""
 
-    __slots__ = "_arguments", "_found", "_kind", "_model", "_seen", "parent"
+    __slots__ = "_arguments", "_fetched", "_found", "_kind", "_model", "_seen", "parent"
 
     def __init__(self, parent: CallFrame | None, model: ModelState, module: nn.Module, args: Any, kwargs: Any) -> None:
         self.parent = parent
@@ -50,6 +50,7 @@ class CallFrame:
         self._kind: type = type(module)
         self._found: dict[Grid, RealTokens] | None = None
         self._seen: dict[int, tuple[Tensor, Any]] = {} if parent is None else parent._seen
+        self._fetched: dict[int, tuple[Tensor, Tensor]] = {} if parent is None else parent._fetched
 
     def real_tokens(self, sizes: Grid) -> RealTokens | None:
         """Return the real tokens of a tensor that begins with (samples, positions), the reverse, or their product."""
@@ -59,7 +60,7 @@ class CallFrame:
             if len(sizes) == 1:
                 return next((tokens for tokens in reversed(found.values()) if tokens.size == sizes[0]), None)
             if (reverse := found.get(sizes[::-1])) is not None:
-                found[sizes] = RealTokens(reverse.is_real.view(sizes[::-1]).t())
+                found[sizes] = RealTokens(reverse.on_host.is_real.view(sizes[::-1]).t(), reverse.positions.device)
         return found.get(sizes)
 
     def examined(self) -> CallFrame:
@@ -75,7 +76,9 @@ class CallFrame:
         names = _parameter_names(self._kind)
         given = [*zip(chain(names, repeat("")), args, strict=False), *kwargs.items()]
         tensors = [found for name, value in given for found in named_tensors(value, name)]
-        candidates = [(rank, name, tensor) for name, tensor in tensors if (rank := _rank(name, tensor)) is not None]
+        self._fetch([tensor for name, tensor in tensors if _is_read_on_host(name, tensor)])
+        ranked = [(_rank(name, self._readable(tensor)), name, tensor) for name, tensor in tensors]
+        candidates = [(rank, name, tensor) for rank, name, tensor in ranked if rank is not None]
         labels = dict(tensors).get("labels")
         found: dict[Grid, RealTokens] = {}
         for _, name, tensor in sorted(candidates, key=lambda candidate: candidate[0]):
@@ -90,8 +93,19 @@ class CallFrame:
                 found[grid] = tokens
         return found
 
+    def _fetch(self, tensors: list[Tensor]) -> None:
+        """Copy tensors from a GPU to the host, with one wait for all."""
+        missing = [tensor for tensor in tensors if id(tensor) not in self._fetched]
+        for tensor in missing:
+            self._fetched[id(tensor)] = tensor, tensor.detach().to("cpu", non_blocking=True)
+        for device in {tensor.device for tensor in missing}:
+            torch.cuda.current_stream(device).synchronize()
+
+    def _readable(self, tensor: Tensor) -> Tensor:
+        return self._fetched[id(tensor)][1] if id(tensor) in self._fetched else tensor
+
     def _tokens_of(self, name: str, tensor: Tensor, labels: Tensor | None) -> RealTokens | None:
-        tensor = tensor.detach()
+        device, tensor = tensor.device, self._readable(tensor).detach()
         is_real = _from_mask(name, tensor)
         if is_real is None and tensor.dim() == 2 and tensor.dtype in (torch.long, torch.int) and "mask" not in name:
             is_real = _from_ids(tensor, self._model.padding_ids)
@@ -100,11 +114,13 @@ class CallFrame:
         if type(labels) is Tensor and labels.shape == is_real.shape and labels.dtype == torch.long:
             # With the padding on the left, its last position may have to predict the first token.
             predicts = torch.zeros_like(is_real)
-            predicts[:, :-1] = is_real[:, 1:] & (labels[:, 1:] != _IGNORED_LABEL).to(is_real.device)
+            predicts[:, :-1] = is_real[:, 1:] & (self._readable(labels)[:, 1:] != _IGNORED_LABEL).to(is_real.device)
             is_real = is_real | predicts
         saved_work = 2 * int((~is_real).sum()) * self._model.mean_weight_size
+        if device.type != "cpu":
+            return RealTokens(is_real, device)
         if saved_work < _MIN_SAVED_WORK * cost.MIN_WORK * torch.get_num_threads():
-            return RealTokens.all_of(is_real.numel(), is_real.device)
+            return RealTokens.all_of(is_real.numel(), device)
         return RealTokens(_rounded(is_real))
 
 
@@ -146,6 +162,16 @@ class _Evidence(enum.IntEnum):
     IDS = enum.auto()
     MASK_OF_OTHER_TOKENS = enum.auto()
     MASK_OF_SCORES = enum.auto()
+
+
+def _is_read_on_host(name: str, tensor: Tensor) -> bool:
+    """Whether a GPU's tensor has an entry for each token that may be examined. A mask of scores is too large to copy."""
+    if type(tensor) is not Tensor or not tensor.is_cuda or tensor.layout is not torch.strided or tensor.is_nested:
+        return False
+    if tensor.dim() != 2:
+        return False
+    has_ids = not tensor.is_floating_point() and not any(word in name for word in _NO_TOKEN_IDS)
+    return has_ids or "mask" in name or name == "labels"
 
 
 def _rank(name: str, tensor: Tensor) -> _Evidence | None:
@@ -202,7 +228,7 @@ def _rounded(is_real: Tensor) -> Tensor:
     They follow the end of a text, where they read no other padding under any usual mask.
     """
     dtype = torch.get_autocast_dtype("cpu") if torch.is_autocast_enabled("cpu") else torch.float32
-    if not is_real.is_cpu or not processor.current().compiles_each_shape(dtype):
+    if not processor.current().compiles_each_shape(dtype):
         return is_real
     count = int(is_real.sum())
     follows_text = ~is_real & is_real.cummax(1).values

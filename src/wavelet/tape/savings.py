@@ -39,6 +39,8 @@ class Savings:
         repeated_multiplications: Those that were made for the real tokens, and then again by a replay.
         kernels: How often each kernel has run.
         replays: How many replays each operator and line has caused.
+        programs: How many calls of repeated blocks on a GPU have run in each way, such as from a CUDA graph.
+        without_programs: How many other calls of such blocks there were, for each cause.
         waves: What the exact waves have done, if `wavelet.optimize` was asked for them. Sums leave it out.
     """
 
@@ -50,6 +52,8 @@ class Savings:
     repeated_multiplications: int = 0
     kernels: Counter[str] = field(default_factory=Counter)
     replays: Counter[ReplayCause] = field(default_factory=Counter)
+    programs: Counter[str] = field(default_factory=Counter)
+    without_programs: Counter[str] = field(default_factory=Counter)
     waves: WaveCounts | None = None
 
     @property
@@ -71,6 +75,10 @@ class Savings:
         lines += (f"  {count} without skipping, since {cause}" for cause, count in self.unskipped.most_common())
         if self.plain_multiplications:
             lines.append(f"Linear layers: {self.computed:.0%} of the plain loop's multiplications")
+        if self.programs or self.without_programs:
+            lines.append(f"Calls of repeated blocks: {self.programs.total() + self.without_programs.total()}")
+            lines += (f"  {count} {way}" for way, count in self.programs.most_common())
+            lines += (f"  {count} without a program, since {why}" for why, count in self.without_programs.most_common())
         if self.kernels:
             lines.append(f"Kernels: {', '.join(sorted(self.kernels))}")
         lines.append(f"Replays: {self.replays.total()}")

@@ -92,7 +92,7 @@ class Tape:
         self.entries += other.entries
         self.layers += other.layers
         if other.weight is not None:
-            self._note_weight(other.weight)
+            self.note_weight(other.weight)
         other.entries = deque()
         other._forget()
         other._joined_to = self
@@ -102,7 +102,7 @@ class Tape:
         if tensor.numel() <= SMALL:
             return HeldTensor(tensor)
         held = hold_shared(tensor)
-        self._note_weight(held)
+        self.note_weight(held)
         return held
 
     def live_tensors(self) -> list[Any]:
@@ -132,7 +132,8 @@ class Tape:
         self.layers = []
         self.weight = None
 
-    def _note_weight(self, held: HeldTensor) -> None:
+    def note_weight(self, held: HeldTensor) -> None:
+        """Offer an operand as the tape's ``weight``."""
         has_trained_weight = self.weight is not None and self.weight.tensor.requires_grad
         if not has_trained_weight and held.is_large_weight:
             self.weight = held

@@ -22,12 +22,19 @@ class RealTokens:
 
     Args:
         is_real: A boolean for each token, in any shape.
+        device: That of the rows, if ``is_real`` is on the host in its place.
     """
 
-    def __init__(self, is_real: Tensor) -> None:
+    def __init__(self, is_real: Tensor, device: torch.device | None = None) -> None:
+        device = device or is_real.device
         with torch.inference_mode(False):  # autograd saves these indexes, also after an inference region has ended
-            self.is_real = is_real.flatten().clone()
-            self.positions = self.is_real.nonzero()[:, 0]
+            self._on_host = None if device.type == "cpu" else RealTokens(is_real.cpu())
+            if self._on_host is None:
+                self.is_real = is_real.flatten().clone()
+                self.positions = self.is_real.nonzero()[:, 0]
+            else:
+                self.is_real = self._on_host.is_real.to(device, non_blocking=True)
+                self.positions = self._on_host.positions.to(device, non_blocking=True)
         self.size, self.count = len(self.is_real), len(self.positions)
         self.is_full = self.size == self.count
         self._broadcast_positions: dict[tuple[Dims, Dims], Tensor] = {}
@@ -36,7 +43,16 @@ class RealTokens:
     @classmethod
     def all_of(cls, size: int, device: torch.device) -> RealTokens:
         """Return tokens without padding."""
-        return cls(torch.ones(size, dtype=torch.bool, device=device))
+        return cls(torch.ones(size, dtype=torch.bool, device="cpu"), device)
+
+    @property
+    def on_host(self) -> RealTokens:
+        """The same tokens on the CPU, where a rule can examine them without waiting for a GPU."""
+        return self._on_host or self
+
+    def beside_rows(self, index: Tensor) -> Tensor:
+        """Send an index from the host to the device of the rows, without a wait."""
+        return index.to(self.positions.device, non_blocking=True)
 
     @cached_property
     def row_of(self) -> Tensor:
@@ -47,14 +63,14 @@ class RealTokens:
     @cached_property
     def first_padding(self) -> int:
         """The position of the first token without a row. There must be one."""
-        return int(self.row_of.argmin())
+        return int(self.on_host.row_of.argmin())
 
     def rows_among(self, others: RealTokens) -> Tensor | None:
         """Return the row that each of these tokens has among ``others``; None if one has none."""
         if others not in self._rows_among:
             with torch.inference_mode(False):
-                rows = others.row_of[self.positions]
-            self._rows_among[others] = rows if bool((rows >= 0).all()) else None
+                rows = others.on_host.row_of[self.on_host.positions]
+                self._rows_among[others] = self.beside_rows(rows) if bool((rows >= 0).all()) else None
         return self._rows_among[others]
 
     def pack(self, tensor: Tensor, dims: Dims, grid: Sequence[int], wanted: Tensor | None = None) -> Tensor:

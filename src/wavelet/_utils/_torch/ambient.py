@@ -87,6 +87,12 @@ def has_usual_dispatch() -> bool:
     )
 
 
+def has_no_modes() -> bool:
+    """Whether no mode at all is active, apart from a default device, and no transform or tracer."""
+    is_bare = not torch._C._len_torch_dispatch_stack() and has_usual_dispatch()
+    return is_bare and not any(isinstance(mode, Bystander) for mode in torch.overrides._get_current_function_mode_stack())
+
+
 def is_in_function() -> bool:
     """Whether this is the forward of a custom autograd function, outside of inference mode."""
     return not torch._C._is_fwd_grad_enabled() and not torch.is_inference_mode_enabled()

@@ -1,5 +1,6 @@
 """Private parts of autograd."""
 
+from collections.abc import Callable
 from functools import cache
 from typing import Any
 
@@ -98,6 +99,16 @@ def is_in_backward() -> bool:
 def current_backward() -> int:
     """Return a number that identifies the backward which this thread is running."""
     return torch._C._current_graph_task_id()
+
+
+def keeps_graph() -> bool:
+    """Return whether the running backward retains its graph."""
+    return bool(torch._C._autograd._get_current_graph_task_keep_graph())
+
+
+def after_backward(callback: Callable[[], None]) -> None:
+    """Call a function once the running backward has ended."""
+    torch.autograd.Variable._execution_engine.queue_callback(callback)
 
 
 def gradient_hooks(tensor: Tensor) -> list[Any]:

@@ -1,5 +1,6 @@
 """Clones that share their memory until either side is written, and addresses that do not cause that copy."""
 
+from collections.abc import Sequence
 from contextlib import ExitStack
 from typing import Any
 
@@ -40,6 +41,18 @@ def lazy_clone(tensor: Tensor) -> Tensor | None:
     try:
         return tensor._lazy_clone()
     except RuntimeError:  # torch cannot share the memory of an allocator that keeps a context beside each pointer
+        return None
+
+
+def lazy_clones_on_gpu(tensors: Sequence[Tensor]) -> list[Tensor] | None:
+    """Return lazy clones without a graph, or None if torch cannot share one of the tensors.
+
+    NumPy cannot point to a GPU's memory, and torch's own aliases share the storage that is marked, so nothing is checked.
+    """
+    try:
+        with torch.no_grad():
+            return list(map(Tensor._lazy_clone, tensors))
+    except RuntimeError:
         return None
 
 

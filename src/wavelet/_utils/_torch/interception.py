@@ -25,6 +25,12 @@ def apply_own(function: type[Function], *args: Any) -> torch.Tensor:
     return output
 
 
+def apply_own_with_results(function: type[Function], *args: Any) -> tuple[torch.Tensor, ...]:
+    """As `apply_own`, for a function that returns a tuple."""
+    outputs: tuple[torch.Tensor, ...] = _NATIVE_APPLY(function, *args)
+    return outputs
+
+
 def is_in_checkpoint() -> bool:
     """Whether this thread runs a block that is checkpointed with ``use_reentrant=False``."""
     hooks = saved_tensor_hooks()

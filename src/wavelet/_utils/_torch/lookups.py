@@ -48,6 +48,11 @@ def _install(stack: ExitStack) -> None:
     lend_attribute(stack, Tracer, "trace", _finishing_first(Tracer.trace))
 
 
+def are_updates_pending() -> bool:
+    """Whether a compiled function would now have to wait for all updates before it could run."""
+    return bool(_finishers)
+
+
 def finish_updates(operands: Iterable[Any]) -> bool:
     """Finish the updates that any of these tensors await, and return whether there were any."""
     has_waited = False

@@ -3,6 +3,7 @@
 import operator
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, ExitStack
+from functools import lru_cache
 from typing import Any
 
 import torch
@@ -53,6 +54,12 @@ def has_any_hooks(module: nn.Module) -> bool:
     tables = module._forward_pre_hooks, module._forward_hooks, module._backward_pre_hooks, module._backward_hooks
     global_tables = every._global_forward_pre_hooks, every._global_forward_hooks
     return any((*tables, *global_tables, every._global_backward_pre_hooks, every._global_backward_hooks))
+
+
+@lru_cache(maxsize=1024)
+def is_cache(kind: type) -> bool:
+    """Whether this is one of the caches of transformers, whose versions pass them under several names."""
+    return any(base.__name__ == "Cache" and base.__module__.startswith("transformers.") for base in kind.__mro__)
 
 
 def noticing_module_calls(notice: Callable[[nn.Module], object]) -> AbstractContextManager[None]:

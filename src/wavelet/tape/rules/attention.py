@@ -1,6 +1,7 @@
 """``scaled_dot_product_attention`` on lazy tensors: by the kernel on packed rows, or else on dense values."""
 
 import math
+from functools import partial
 from typing import Any
 
 import torch
@@ -9,15 +10,18 @@ from torch.nn import functional as F
 
 from wavelet.devices.attention.function import Arguments, after_autocast, are_readable
 from wavelet.devices.attention.native import native_attention
+from wavelet.devices.attention.packed import RANDOM_NUMBERS, attend, can_use_flash, dtype_of_attention
 from wavelet.devices.attention.problem import PackedRows
+from wavelet.devices.graphs import RandomPosition
 from wavelet.tape.call import OperatorCall
 from wavelet.tape.forward import here
 from wavelet.tape.kernels.attention import AttentionPlan
+from wavelet.tape.kernels.packed_attention import attend_densely, is_self_attention, layout_of_rows, may_pack_attention
 from wavelet.tape.known_values import known_values
 from wavelet.tape.parts import Marked, Packed, packed_along, with_dims
 from wavelet.tape.rows import LazyRows
 from wavelet.tape.rulebook import rule
-from wavelet.tape.rules.operands import HIDDEN, DenseOperands, either
+from wavelet.tape.rules.operands import HIDDEN, DenseOperands, either, packed_part
 from wavelet.tape.tensor import LazyTensor
 from wavelet.tape.tokens import RealTokens, token_dims
 
@@ -47,6 +51,40 @@ def attend_rows(call: OperatorCall, *args: Any, **options: Any) -> Packed | None
     if given.dropout_p:
         call.replay_as(plan.for_replay(settings), *given[:3], plan.mask)
     return query.with_rows(LazyRows(output if len(given.query) > 1 else output.unsqueeze(1)), None)
+
+
+@rule("scaled_dot_product_attention")
+def attend_texts(call: OperatorCall, *args: Any, **options: Any) -> Packed | None:
+    """Attend within each text on a GPU, if the real queries read nothing else."""
+    given, forward = Arguments(*args, **options), call.forward
+    query = packed_part(given.query)
+    if query is None or not query.like.is_cuda or query.dims != (0, 2) or type(given.attn_mask) is LazyTensor:
+        return None
+    if not is_self_attention(given) or not may_pack_attention(forward.switches, given.dropout_p):
+        return None
+    if given.dropout_p and (here.forward is None or not forward.watches_attention):
+        return None
+    tokens, grid = query.tokens, (query.shape[0], query.shape[2])
+    uses_flash = can_use_flash(query.like.device, dtype_of_attention(query.like), query.shape[3])
+    kind = {"is_causal": given.is_causal, "uses_flash": uses_flash}
+    if (layout := layout_of_rows(forward.memo, given.attn_mask, tokens, grid, tokens.count, **kind)) is None:
+        return None
+    key, value = (_packed(heads) for heads in given[1:3])
+    if key is None or value is None:
+        return None
+    rows = [part.rows_for(tokens, query.dims) for part in (query, key, value)]
+    heads = [found.get() for found in rows if found is not None]
+    if len(heads) < len(rows):
+        return None
+    position = RandomPosition.reserve(query.like.device, RANDOM_NUMBERS if given.dropout_p else 0)
+    call.replay_as(partial(_attend_from_position, position), *args, **options)
+    with position.revisited():
+        return query.with_rows(LazyRows(attend(heads, layout, given.dropout_p, given.scale)), None)
+
+
+def _attend_from_position(position: RandomPosition, *args: Any, **options: Any) -> Tensor:
+    with position.revisited():
+        return attend_densely(*args, **options)
 
 
 @rule("scaled_dot_product_attention")

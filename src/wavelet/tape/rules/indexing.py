@@ -28,7 +28,7 @@ def _as_tuple(index: Any) -> tuple[Any, ...]:
     return index if type(index) is tuple else (index,)
 
 
-def _for_each_dim(index: Any, num_dims: int) -> tuple[Any, ...]:
+def for_each_dim(index: Any, num_dims: int) -> tuple[Any, ...]:
     """Return a basic index without an ellipsis, and with an item for every dimension."""
     items = _as_tuple(index)
     place = items.index(...) if ... in items else len(items)
@@ -46,7 +46,7 @@ def slice_rows(call: OperatorCall, input: LazyTensor, index: Any) -> KnownPart |
     of_features: list[Any] = [_ALL]
     of_tokens, new_dim_of = {}, {}
     old_dim = new_dim = 0
-    for item in _for_each_dim(index, len(part.shape)):
+    for item in for_each_dim(index, len(part.shape)):
         if item is not None and old_dim in part.dims:
             of_tokens[old_dim], new_dim_of[old_dim] = item, new_dim
         else:
@@ -59,9 +59,9 @@ def slice_rows(call: OperatorCall, input: LazyTensor, index: Any) -> KnownPart |
     if tuple(view.shape[dim] for dim in dims) == part.grid:
         return Packed(call.rows(lambda _, rows: rows[features], part.rows, role=role), part.tokens, dims, *view)
 
-    chosen = part.tokens.row_of.view(part.grid)[tuple(of_tokens[dim] for dim in part.dims)]
-    tokens = RealTokens(chosen >= 0)
-    numbers = chosen.flatten()[tokens.positions]
+    chosen = part.tokens.on_host.row_of.view(part.grid)[tuple(of_tokens[dim] for dim in part.dims)]
+    tokens = RealTokens(chosen >= 0, part.like.device)
+    numbers = tokens.beside_rows(chosen.flatten()[tokens.on_host.positions])
     if not tokens.count:
         return None
     has_fewer_dims = len(token_dims(view.shape, dims)) < len(part.dims)

@@ -33,20 +33,23 @@ def cross_entropy(call: OperatorCall, input: LazyTensor, target: Tensor, **optio
     if part is None:
         return None
     func, num_classes, targets = call.func, input.shape[1], target.flatten()
-    is_labelled = targets != options["ignore_index"]
-    if bool((is_labelled & ((targets < 0) | (targets >= num_classes))).any()):  # torch raises, also at the padding
+    if target.device != part.like.device:
         return None
-    wanted = part.tokens.row_of[is_labelled]
+    on_host = targets.cpu()  # the only wait for a GPU
+    is_labelled = on_host != options["ignore_index"]
+    if bool((is_labelled & ((on_host < 0) | (on_host >= num_classes))).any()):  # torch raises, also at the padding
+        return None
+    wanted = part.tokens.on_host.row_of[is_labelled]
     if bool((wanted < 0).any()):
         return _for_each_token(call, part, targets) if options["reduction"] == "none" else None
-    labels = targets[is_labelled]
+    wanted, labels = part.tokens.beside_rows(wanted), part.tokens.beside_rows(on_host[is_labelled])
     losses = _fused(call, part.rows, wanted, labels) if func is F.cross_entropy else None
     if losses is None:
         scores = part.rows.get(None if len(wanted) == part.tokens.count else wanted)
         losses = func(scores.reshape(len(labels), num_classes), labels, **options)
     if options["reduction"] != "none":
         return losses
-    return losses.new_zeros(target.shape).masked_scatter(is_labelled.view(target.shape), losses)
+    return losses.new_zeros(target.shape).masked_scatter(part.tokens.beside_rows(is_labelled).view(target.shape), losses)
 
 
 def _for_each_token(call: OperatorCall, part: Packed, targets: Tensor) -> Packed:

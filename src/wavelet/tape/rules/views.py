@@ -169,6 +169,21 @@ def split_rows(call: OperatorCall, input: LazyTensor, sizes: Any = None, dim: in
     return tuple(Packed(rows, part.tokens, part.dims, *view) for rows, view in zip(pieces, views, strict=True))
 
 
+@rule("unbind")
+@may_return_view
+def unbind_rows(call: OperatorCall, input: LazyTensor, dim: int = 0) -> Any:
+    """Take the features apart, as a joint projection of the queries, keys and values is."""
+    if (part := packed_part(input)) is None or (inner := part.dim_in_rows(dim)) is None:
+        return None
+    views = geometry_of_view(call)
+    dims = tuple(token_dim - (token_dim > dim % len(part.shape)) for token_dim in part.dims)
+    if part.rows.step is None:
+        pieces = [LazyRows(rows) for rows in part.rows.get().unbind(inner)]
+    else:
+        pieces = [call.rows(lambda _, rows, n: rows.select(inner, n), part.rows, n) for n in range(len(views))]
+    return tuple(Packed(rows, part.tokens, dims, *view) for rows, view in zip(pieces, views, strict=True))
+
+
 @rule("expand_as view_as reshape_as")
 def as_other(call: OperatorCall, input: Tensor, other: Tensor) -> Tensor:
     """The other tensor gives only its shape."""

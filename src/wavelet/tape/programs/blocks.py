@@ -1,0 +1,165 @@
+"""Decides for each call of a repeated block whether a program runs in the place of its forward."""
+
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from wavelet._utils._torch.ambient import has_no_modes
+from wavelet._utils._torch.autograd import is_in_backward
+from wavelet._utils._torch.interception import has_users_saved_tensor_hooks
+from wavelet._utils._torch.lookups import are_updates_pending
+from wavelet._utils._torch.modules import has_any_hooks
+from wavelet.devices.graphs import is_on_default_stream
+from wavelet.tape.arguments import mapped_tensors, tensors_in
+from wavelet.tape.forward import ForwardPass, here
+from wavelet.tape.mode import inside
+from wavelet.tape.programs.passes import StackPass
+from wavelet.tape.programs.program import NoProgramError
+from wavelet.tape.programs.stacks import PATIENCE, Place, Stack, Stacks
+from wavelet.tape.programs.tracing import BlockCall
+from wavelet.tape.substitute import Substitute
+
+_CHECKPOINT = "_gradient_checkpointing_func"
+"""The attribute through which a block of transformers checkpoints its forward."""
+
+_TOO_EARLY = "programs begin only in a longer run"
+_OTHER_STREAM = "the model does not run on the current GPU's default stream"
+_OBSERVED = "a mode or a hook on saved tensors watches the operators"
+_WAVES = "exact waves are still updating the weights"
+_REENTRANT = "the block is checkpointed with use_reentrant=True"
+_AS_IN_FORWARD = "its forward had none"
+
+
+class BlockCalls:
+    """The calls of repeated blocks in one forward, and in its recomputations.
+
+    Args:
+        stacks: The model's blocks.
+        obstacle: Why no layer of this forward may return a lazy tensor.
+    """
+
+    def __init__(self, stacks: Stacks, obstacle: str) -> None:
+        self._places, self._obstacle = stacks.places, obstacle
+        self._passes: dict[Stack, StackPass] = {}
+        self._had_program: dict[Hashable, bool] = {}
+
+    def call(self, forward: ForwardPass, original: Any, module: nn.Module, args: Any, kwargs: Any) -> Any:
+        """Call a module by torch's ``original``, but with a program in the place of a repeated block's forward."""
+        place = self._places.get(id(module))
+        if place is None or place.block() is not module:
+            return original(module, *args, **kwargs)
+        attributes = vars(module)
+        is_checkpointed = attributes.get("gradient_checkpointing") is True and _CHECKPOINT in attributes
+        if is_checkpointed and module.training and torch.is_grad_enabled() and here.block is None:
+            inside_checkpoint = partial(self._checkpoint, forward, place, module, attributes[_CHECKPOINT])
+            with _for_one_call(attributes, _CHECKPOINT, inside_checkpoint):
+                return original(module, *args, **kwargs)
+        run = partial(self._run, forward, place, module, None)
+        if not has_any_hooks(module):
+            return run(*args, **kwargs)
+        with _for_one_call(attributes, "forward", run):  # so that torch runs the block's own hooks around it
+            return original(module, *args, **kwargs)
+
+    def finish(self) -> None:
+        """End the forward."""
+        passes, self._passes = self._passes, {}
+        with inside(None, is_idle=True):
+            for stack_pass in passes.values():
+                stack_pass.graphs.finish()
+
+    def _checkpoint(
+        self, forward: ForwardPass, place: Place, block: nn.Module, checkpoint: Any, function: Any, /, *args: Any
+    ) -> Any:
+        """Put the program inside a checkpoint that the block's forward makes, since Dynamo must not trace that."""
+        if type(function) is partial and function.args == (block,):
+            function = partial(self._run, forward, place, block, function.func, **function.keywords)
+        return checkpoint(function, *args)
+
+    def _run(self, forward: ForwardPass, place: Place, block: nn.Module, method: Any, /, *args: Any, **kwargs: Any) -> Any:
+        call = BlockCall(block, method, args, kwargs)
+        tensors = tensors_in((args, kwargs), Tensor)
+        if not tensors:
+            return call.run_plainly()
+        is_recomputation = is_in_backward()
+        key = id(block), tensors[0].shape
+        try:
+            if here.forward is not forward:
+                raise NoProgramError(_REENTRANT)
+            if is_recomputation and not self._had_program.get(key):
+                raise NoProgramError(_AS_IN_FORWARD)
+            with inside(None, is_idle=True):
+                result = self._run_program(forward, place, call, is_recomputation=is_recomputation)
+            self._had_program[key] = True
+            return result
+        except NoProgramError as refusal:
+            self._had_program[key] = False
+            if not is_recomputation:
+                forward.savings.without_programs[str(refusal)] += 1
+        if not forward.is_passive or any(isinstance(tensor, Substitute) for tensor in tensors):
+            return call.run_plainly()
+        here.is_idle = True  # nothing inside it will pack
+        try:
+            return call.run_plainly()
+        finally:
+            here.is_idle = False
+
+    def _run_program(self, forward: ForwardPass, place: Place, call: BlockCall, *, is_recomputation: bool) -> Any:
+        stack = place.stack
+        if here.block is not None:
+            call = mapped_tensors(call, here.block.operand, Substitute)
+        lead = tensors_in(call, Tensor)[0]
+        if is_recomputation:
+            stack_pass = StackPass(forward, stack, lead, is_recomputation=True)
+        else:
+            stack_pass = self._pass_for(forward, place, call, lead)
+            if obstacle := stack_pass.obstacle or stack.traces.refusal(call.block, place.number) or _obstacle_here():
+                raise NoProgramError(obstacle)
+        tokens = stack_pass.tokens_of(lead, place)
+        return stack.traces.call(call, place.number, partial(stack_pass.execute, place, tokens))
+
+    def _pass_for(self, forward: ForwardPass, place: Place, call: BlockCall, lead: Tensor) -> StackPass:
+        stack = place.stack
+        stack_pass = self._passes.get(stack)
+        if stack_pass is None or place.number <= stack_pass.last_number:
+            if stack_pass is not None:
+                stack_pass.graphs.finish()
+            stack_pass = self._passes[stack] = StackPass(forward, stack, lead)
+            stack.num_calls += 1
+            patience = PATIENCE.calls_with_cache if call.has_cache else PATIENCE.calls_before_tracing
+            if self._obstacle or stack.num_calls <= patience:
+                stack_pass.obstacle = self._obstacle or _TOO_EARLY
+            elif not lead.is_cuda or not is_on_default_stream(lead.device):
+                stack_pass.obstacle = _OTHER_STREAM
+        stack_pass.last_number = place.number
+        return stack_pass
+
+
+def _obstacle_here() -> str:
+    if not here.may_pack or not has_no_modes() or has_users_saved_tensor_hooks():
+        return _OBSERVED
+    return _WAVES if are_updates_pending() else ""
+
+
+@contextmanager
+def _for_one_call(attributes: dict[str, Any], name: str, function: Callable[..., Any]) -> Iterator[None]:
+    """Put a function among a module's attributes. It is gone again before it runs, so that no guard sees it."""
+    before = {name: attributes[name]} if name in attributes else {}
+
+    def restore() -> None:
+        if attributes.get(name) is call:
+            del attributes[name]
+            attributes.update(before)
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        restore()
+        return function(*args, **kwargs)
+
+    attributes[name] = call
+    try:
+        yield
+    finally:
+        restore()

@@ -1,0 +1,219 @@
+"""Asks Dynamo which program a call of a block is, and traces the block if there is none yet.
+
+Dynamo gets a dense *stand-in* without values for each lazy tensor. If its guards hold, it calls our back end in the
+place of the block's operators, and then repeats the block's side effects on what that returns.
+"""
+
+import gc
+import threading
+import weakref
+from collections.abc import Callable, Hashable, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, fx, nn
+
+from wavelet._utils._torch import dynamo
+from wavelet._utils._torch.modules import is_cache
+from wavelet.tape.arguments import mapped_tensors
+from wavelet.tape.programs.program import NoProgramError, Program
+from wavelet.tape.strides import CONTIGUOUS
+from wavelet.tape.substitute import Substitute
+from wavelet.tape.tensor import LazyTensor
+
+Execute = Callable[[Program, list[Tensor], list[Tensor]], Sequence[Tensor]]
+"""Takes a program, its inputs, which may be lazy, and its weights. It returns the outputs."""
+_Mode = tuple[bool, bool]
+"""Whether a block is in training mode, and whether it records a graph."""
+
+_SPARE_TRACES = 12
+"""The traces of a stack, beyond two for each block. Each mode, dtype and kind of mask needs one."""
+_MAX_FAILURES = 2
+"""One block may fail for a hook of its own. After a second, the others are not tried in that mode."""
+_MAX_CAUSE = 120
+_CHANGES = "the block changes from call to call"
+_KEEPS_INPUT = "the block, or a hook inside it, keeps its input"
+_NO_COMPILER = "the compiler is turned off"
+
+
+class BlockCall(NamedTuple):
+    """A call of a block's ``method``, or of its forward if that is None."""
+
+    block: nn.Module
+    method: Callable[..., Any] | None
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
+
+    @property
+    def has_cache(self) -> bool:
+        """Whether the block gets a cache of keys and values."""
+        return any(is_cache(type(argument)) for argument in (*self.args, *self.kwargs.values()))
+
+    def run_plainly(self) -> Any:
+        """Run the block's own Python."""
+        forward = self.block.forward if self.method is None else partial(self.method, self.block)
+        return forward(*self.args, **self.kwargs)
+
+
+class _Running(threading.local):
+    """The call whose guards this thread is checking: what executes it, and the lazy tensor of each stand-in's id."""
+
+    execute: Execute | None = None
+    lazies: dict[int, Tensor]
+
+
+_running = _Running()
+
+
+class _TracedError(Exception):
+    """Ends a call that was only traced, before Dynamo repeats its side effects."""
+
+
+class Traces:
+    """The programs of one stack's blocks."""
+
+    def __init__(self, num_blocks: int) -> None:
+        self._guarded: dynamo.GuardedForward | None = None
+        self._num_left = 2 * num_blocks + _SPARE_TRACES
+        self._programs: dict[Hashable, Program] = {}
+        self._failures: dict[_Mode, dict[int, str]] = {}
+
+    def refusal(self, block: nn.Module, number: int) -> str:
+        """Return why a block has no program in its present mode, if that is known."""
+        failures = self._failures.get((block.training, torch.is_grad_enabled()), {})
+        if number not in failures and len(failures) >= _MAX_FAILURES:
+            return next(iter(failures.values()))
+        return failures.get(number, "")
+
+    def call(self, call: BlockCall, number: int, execute: Execute) -> Any:
+        """Return the result of a block's forward, whose operators ``execute`` runs.
+
+        Raises:
+            NoProgramError: Nothing has run, since there is no program or ``execute`` has refused it.
+        """
+        result = self._call_traced(call, number, execute)
+        if result is dynamo.MISS:
+            if not dynamo.may_compile():
+                raise NoProgramError(_NO_COMPILER)
+            cause = self._trace(call)
+            result = dynamo.MISS if cause else self._call_traced(call, number, execute)
+            if result is dynamo.MISS:
+                self._refuse(call.block, number, cause or _CHANGES)
+                raise NoProgramError(cause or _CHANGES)
+        return result
+
+    def _refuse(self, block: nn.Module, number: int, cause: str) -> None:
+        self._failures.setdefault((block.training, torch.is_grad_enabled()), {})[number] = cause
+
+    def _call_traced(self, call: BlockCall, number: int, execute: Execute) -> Any:
+        if self._guarded is None:
+            return dynamo.MISS
+        stand_ins: dict[int, Tensor] = {}
+        _running.execute, _running.lazies = execute, {}
+        try:
+            result = self._guarded.run(*mapped_tensors(call, partial(_stand_in, stand_ins), Substitute))
+            result = mapped_tensors(result, lambda tensor: _running.lazies.get(id(tensor), tensor), Tensor)
+            watched = [(weakref.ref(dense), _running.lazies[id(dense)]) for dense in stand_ins.values()]
+        finally:
+            _running.execute, _running.lazies = None, {}
+        stand_ins.clear()
+        if any(reference() is not None for reference, _ in watched):
+            gc.collect()  # the traceback of an error that was handled may still have them
+        for reference, lazy in watched:
+            if (kept := reference()) is not None:  # it must not stay without its values
+                kept.requires_grad_(False).copy_(lazy.plain(_KEEPS_INPUT))
+                self._refuse(call.block, number, _KEEPS_INPUT)
+        return result
+
+    def _trace(self, call: BlockCall) -> str:
+        """Trace a block without running it, and return why that has failed."""
+        if self._num_left <= 0:
+            return _CHANGES
+        self._num_left -= 1
+        self._guarded = self._guarded or dynamo.GuardedForward()
+        probes: dict[int, Tensor] = {}
+        call = mapped_tensors(call, partial(_probe, probes), Tensor)
+        _mark_batch_sizes(list(probes.values()))
+        causes: list[str] = []
+        input_ids = [id(probe) for probe in probes.values()]
+        backend = partial(_compile, input_ids, self._programs, causes, call.has_cache)
+        try:
+            self._guarded.trace(backend, *call)
+        except _TracedError:
+            return causes[0] if causes else ""
+        except Exception as error:
+            headline = " ".join(str(error).split("\n")[0].split())[:_MAX_CAUSE]
+            return f"Dynamo cannot trace the block ({headline})"
+        return "the block has no operators"
+
+
+def _compile(
+    input_ids: list[int],
+    programs: dict[Hashable, Program],
+    causes: list[str],
+    fills_cache: bool,
+    graph: fx.GraphModule,
+    examples: Any,
+) -> Callable[..., Any]:
+    """Dynamo's back end. It must return a function even for a graph that can be no program."""
+    place_of = {id(example): place for place, example in enumerate(examples)}
+    try:
+        if input_ids[0] not in place_of:
+            raise NoProgramError("the block does not compute with its first tensor")
+        program = Program(graph, [place_of[key] for key in input_ids if key in place_of])
+        # A single node could not tell the gradient of what was computed on the way. Nobody asks for a cache's.
+        if not fills_cache and (dynamo.stores_tensors() or program.exposes_intermediate):
+            raise NoProgramError("the block, or a hook inside it, stores a tensor or returns an intermediate result")
+        return partial(_execute, programs.setdefault(program.structure(), program))
+    except NoProgramError as error:
+        causes.append(str(error))
+        return partial(_execute, str(error))
+
+
+def _execute(program: Program | str, *arguments: Any) -> Sequence[Tensor]:
+    if _running.execute is None:
+        raise _TracedError
+    if isinstance(program, str):
+        raise NoProgramError(program)
+    inputs = [_running.lazies.get(id(arguments[place]), arguments[place]) for place in program.input_places]
+    return _running.execute(program, inputs, [arguments[place] for place in program.weight_places])
+
+
+def _stand_in(stand_ins: dict[int, Tensor], tensor: Substitute) -> Tensor:
+    if type(tensor) is not LazyTensor or tensor.cell.value is not None:
+        return tensor.plain("a repeated block")
+    if id(tensor) not in stand_ins:
+        stand_ins[id(tensor)] = dense = _dense_like(tensor)
+        _running.lazies[id(dense)] = tensor
+    return stand_ins[id(tensor)]
+
+
+def _dense_like(lazy: LazyTensor) -> Tensor:
+    part, like = lazy.part, lazy.part.like
+    if part.strides != CONTIGUOUS:
+        raise NoProgramError("the block gets a view of packed rows")
+    return torch.empty(part.shape, dtype=like.dtype, device=like.device, requires_grad=like.requires_grad)
+
+
+def _probe(probes: dict[int, Tensor], tensor: Tensor) -> Tensor:
+    """Return an alias on which sizes can be marked, so that the user's tensor keeps no mark."""
+    if id(tensor) not in probes:
+        if type(tensor) is LazyTensor and tensor.cell.value is None:
+            probes[id(tensor)] = _dense_like(tensor)
+        else:
+            plain = tensor.plain("a repeated block") if isinstance(tensor, Substitute) else tensor
+            if type(plain) is not Tensor:  # a parameter counts as a weight
+                return plain
+            probes[id(tensor)] = plain.detach().requires_grad_(plain.requires_grad)
+    return probes[id(tensor)]
+
+
+def _mark_batch_sizes(tensors: Sequence[Tensor]) -> None:
+    """Mark the sizes that look like the first tensor's samples and positions. A wrong mark does no harm."""
+    lead = tensors[0]
+    for tensor in tensors:
+        for dim, size in enumerate(tensor.shape):
+            is_length = lead.dim() == 3 and size == lead.size(1) and not (tensor is lead and dim == 2)
+            if size == len(lead) if dim == 0 else is_length:
+                dynamo.mark_as_varying(tensor, dim)
