@@ -3,7 +3,9 @@
 `optimize` speeds up a model in any loop, and `Wavelet` is the public engine. Each package imports only from those that
 follow it in this order: `tools`, `integrations`, `planning`, `jobs`, `checkpoints`, `engine`, `microbatches`,
 `waves`, `tape`, `batch`, `exact_waves`, `model`, `exchange`, `devices` and `_utils`.
-Read `engine/wavelet.py` first.
+
+`wavelet run` and `optimize` take the same path: `tape/entry/modules.py` begins a forward, `tape/operators/` runs it on
+a CPU, and `tape/programs/` on a GPU. The engine begins in `engine/wavelet.py`. Read `tape/optimize.py` first.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ import wavelet
 from tests.support.texts import Text, classify, logits, next_token, pooled, texts
 from tests.tape.models import BATCH, IDS, MASK, llama
 from wavelet.devices.allocator import pool_in_use
-from wavelet.tape.tensor import LazyTensor
+from wavelet.tape.lazy.tensor import LazyTensor
 
 pytestmark = pytest.mark.usefixtures("large_models")
 

@@ -2,7 +2,7 @@
 
 import weakref
 
-from wavelet.tape.adoption import Adopter
+from wavelet.tape.entry.adoption import Adopter
 from wavelet.tape.forward import ModelState
 
 

@@ -134,7 +134,10 @@ def assert_plain(engine, model, loss, batch, tolerance=1e-5, *, path):
 
     Returns its step and the plain result.
     """
-    from wavelet.tape.scopes import leave_alone, on_this_thread  # tests/compat imports this file under old releases
+    from wavelet.tape.entry.scopes import (  # tests/compat imports this file under old releases
+        leave_alone,
+        on_this_thread,
+    )
 
     step = engine.backward(batch)
     found = gradients(model)

@@ -16,8 +16,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 import wavelet
 from wavelet._utils._torch.copy_on_write import address_of
-from wavelet.tape import mapped_weights
-from wavelet.tape.tape import Tape
+from wavelet.tape.entry import mapped_weights
+from wavelet.tape.recording.tape import Tape
 
 from .models import REAL, Encoder, assert_same, gradients, of_all, of_real, run, update
 

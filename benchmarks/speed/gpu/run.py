@@ -30,10 +30,10 @@ from wavelet.tools.bench.launch import RunFailed, Workers, pause
 from wavelet.tools.bench.scripts import print_markdown, spread
 from wavelet.tools.bench.turns import speedups, take_turns
 
-sys.path[:0] = str(Path(__file__).parents[2]), str(Path(__file__).parent)
+sys.path.insert(0, str(Path(__file__).parents[2]))
 
-from gpu_jobs import JOBS, batches_of, model_of
 from helpers import harness
+from helpers.gpu_jobs import JOBS, batches_of, model_of
 
 SYSTEMS = "tuned", "written", "compiled", "compiled-graphs", "liger", "wavelet", "wavelet-fused"
 RESULTS = Path(__file__).with_name("results.json")

@@ -10,7 +10,7 @@ import torch
 from wavelet._utils._torch.cuda_graphs import release_cublas_workspaces
 
 _MAX_RESERVED_SHARE = 0.9
-"""The share of a GPU's memory up to which a pool may grow. The rest is for the driver, and for the graphs themselves."""
+"""The share of a GPU's memory up to which a pool may grow. The rest is for the driver and the graphs."""
 
 
 class GraphPool:

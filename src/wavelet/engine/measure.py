@@ -16,7 +16,7 @@ from wavelet.engine.common.options import LossFunction
 from wavelet.engine.optimizers import Optimizers, together
 from wavelet.exchange import Alone
 from wavelet.model.loss import split_result
-from wavelet.tape.scopes import leave_alone, on_this_thread
+from wavelet.tape.entry.scopes import leave_alone, on_this_thread
 from wavelet.waves.memory.profile import Profile, Smaller
 from wavelet.waves.memory.request import block_names
 

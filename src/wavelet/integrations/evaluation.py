@@ -7,8 +7,8 @@ from wavelet.engine.common.options import evaluation_switches
 from wavelet.engine.common.validation import check_switch
 from wavelet.engine.evaluation import FastEvaluation
 from wavelet.integrations.summary import SUMMARY
+from wavelet.tape.entry.scopes import leave_alone, on_this_thread
 from wavelet.tape.savings import Savings
-from wavelet.tape.scopes import leave_alone, on_this_thread
 from wavelet.waves.schedules import Schedule
 
 OPTION = "fast_evaluation"

@@ -170,7 +170,9 @@ def _fork_by_default() -> None:
         context: Any = multiprocessing.context._default_context
         context._default_context = multiprocessing.get_context("fork")
         if multiprocessing.get_start_method(allow_none=True) == "forkserver":
-            multiprocessing.set_start_method(None, force=True)  # any lock, as of a progress bar, fixes the old default
+            # Making a lock settles the start method on the default of that moment, so let it be chosen again.
+            # In `wavelet bench`, the progress bar of an earlier job's download may have made one.
+            multiprocessing.set_start_method(None, force=True)
 
 
 @contextmanager

@@ -142,7 +142,9 @@ class LoaderPosition[Batch](Iterator[Batch]):
     def _go_to(self, state: dict[str, Any]) -> None:
         self._had_workers = state.get("had_workers", self.epoch > 0)  # an earlier version did not save it
         if persistent_workers.is_persistent(self._loader) and not self._keeps_position():
-            self._restore_generators(state)  # or new workers would get the seed of the first epoch's
+            # Workers take their seed from the loader's generator when they start. Unless that is restored first, they
+            # repeat the first epoch's random numbers. Starting them advances it, so it is restored again below.
+            self._restore_generators(state)
             self._restore_workers()
         self._restore_generators(state)
         self._drawn = self._generator_states()

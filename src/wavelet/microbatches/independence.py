@@ -29,7 +29,7 @@ from wavelet.microbatches.weighting import all_shares
 from wavelet.model.graph import Graph
 from wavelet.model.loss import num_targets
 from wavelet.model.snapshot import Snapshot
-from wavelet.tape.mode import inside
+from wavelet.tape.entry.mode import inside
 from wavelet.waves.executor import without_autocast
 
 TOLERANCE = 1e-4

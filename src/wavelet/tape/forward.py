@@ -9,8 +9,8 @@ import torch
 
 from wavelet._utils._torch.ambient import has_usual_dispatch
 from wavelet._utils._torch.lookups import finish_updates
-from wavelet.tape.held import HeldTensor, TensorMemo
-from wavelet.tape.learning import Experience
+from wavelet.tape.hints.learning import Experience
+from wavelet.tape.recording.held import HeldTensor, TensorMemo
 from wavelet.tape.savings import Savings
 
 _HANDLERS: dict[Any, list[Callable[..., Any]]] = {}
@@ -40,6 +40,7 @@ class ModelState:
 
     Attributes:
         stacks: The `wavelet.tape.programs.stacks.Stacks` of repeated blocks, from the first forward on a GPU on.
+        allows_programs: False if a front end bounds the memory, or runs backwards beside the forwards.
         has_attention_dropout: Whether a forward on a GPU has called attention with dropout.
     """
 
@@ -50,6 +51,7 @@ class ModelState:
         self.savings = Savings()
         self.training, self.evaluation = Experience(), Experience()
         self.stacks: Any = None
+        self.allows_programs = True
         self.has_attention_dropout = False
         self._callers: frozenset[threading.Thread] = frozenset()
 
@@ -129,11 +131,11 @@ class _Here(threading.local):
     Attributes:
         forward: The optimized forward that is running.
         is_idle: Whether the thread is inside a call that torch runs alone, whose submodules need not be examined.
-        calls: The innermost `wavelet.tape.padding.CallFrame`, whose arguments say where the padding is.
+        calls: The innermost `wavelet.tape.hints.padding.CallFrame`, whose arguments say where the padding is.
         may_pack: Whether layers may begin to return lazy tensors.
-        tape: Inside a checkpointed block, the `wavelet.tape.tape.Tape` that all its lazy tensors share.
-        block: The innermost `wavelet.tape.checkpointing.CheckpointedBlock`.
-        scope: The `wavelet.tape.scopes.Scope` of the front end whose call is running.
+        tape: Inside a checkpointed block, the `wavelet.tape.recording.tape.Tape` that all its lazy tensors share.
+        block: The innermost `wavelet.tape.boundaries.checkpointing.CheckpointedBlock`.
+        scope: The `wavelet.tape.entry.scopes.Scope` of the front end whose call is running.
     """
 
     forward: ForwardPass | None = None

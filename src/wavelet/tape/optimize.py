@@ -14,9 +14,10 @@ from torch import nn
 from wavelet._utils._torch.boundaries import Interceptors
 from wavelet._utils._torch.copy_on_write import end_sharing, make_resizing_safe
 from wavelet._utils._torch.patches import Patch
-from wavelet.tape import boundaries, checkpointing, modules
+from wavelet.tape.boundaries import checkpointing, interceptors
+from wavelet.tape.entry import modules
+from wavelet.tape.entry.mapped_weights import move_out_of_mapped_files
 from wavelet.tape.forward import ModelState, Switches
-from wavelet.tape.mapped_weights import move_out_of_mapped_files
 from wavelet.tape.savings import Savings
 
 if TYPE_CHECKING:
@@ -24,11 +25,11 @@ if TYPE_CHECKING:
 
 _INTERCEPTORS = Interceptors(
     module=modules.intercepting,
-    function=boundaries.apply_function,
-    script=boundaries.call_script,
+    function=interceptors.apply_function,
+    script=interceptors.call_script,
     checkpoint=checkpointing.checkpoint,
-    new_data=boundaries.new_data,
-    ddp_output=boundaries.pass_through_ddp,
+    new_data=interceptors.new_data,
+    ddp_output=interceptors.pass_through_ddp,
 )
 
 

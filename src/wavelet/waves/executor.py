@@ -16,7 +16,7 @@ from wavelet._utils._torch.profiler import profiler_range
 from wavelet.devices import flushes_denormals
 from wavelet.devices.cpu import threads_to_restore
 from wavelet.model.graph import Graph, interleave, saved_by_nodes
-from wavelet.tape.scopes import leave_alone, on_this_thread
+from wavelet.tape.entry.scopes import leave_alone, on_this_thread
 from wavelet.waves.backward import Accumulation, Backward
 from wavelet.waves.overlap.hazards import Hazards
 from wavelet.waves.progress_events import Watcher

@@ -22,7 +22,7 @@ from tests.support.torch_versions import needs_torchscript
 from tests.tape.test_boundaries import Reversed
 from wavelet._utils._torch.functions import APPLY
 from wavelet.devices.allocator import pool_in_use
-from wavelet.tape.tensor import LazyTensor
+from wavelet.tape.lazy.tensor import LazyTensor
 
 pytestmark = pytest.mark.usefixtures("large_models")
 

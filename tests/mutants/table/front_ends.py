@@ -23,7 +23,7 @@ MUTANTS = [
     ),
     Mutant(
         "scope-inside-engine",
-        "tape/scopes.py",
+        "tape/entry/scopes.py",
         "outer if outer is leave_alone else scope",
         "scope",
         f"{EVALUATOR}::test_an_evaluator_inside_the_plain_loops_loss_skips_nothing",
@@ -37,7 +37,7 @@ MUTANTS = [
     ),
     Mutant(
         "tape-inference-weights",
-        "tape/mapped_weights.py",
+        "tape/entry/mapped_weights.py",
         "with torch.inference_mode(weight.is_inference()):",
         "if True:",
         f"{MODELS}::test_pretrained_weights_can_be_trained_after_a_first_call_in_inference_mode",

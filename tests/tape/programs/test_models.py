@@ -10,7 +10,9 @@ from .pairs import CUDA, DENSE, PACKED, Pair, batch_of, model_of, own_loss
 
 
 @pytest.mark.parametrize("precision", ["float32", "bf16"])
-@pytest.mark.parametrize("family", ["bert", "llama", "modernbert", "gemma3_text", "gpt2", "roberta", "distilbert", "qwen3"])
+@pytest.mark.parametrize(
+    "family", ["bert", "llama", "modernbert", "gemma3_text", "gpt2", "roberta", "distilbert", "qwen3"]
+)
 @pytest.mark.ci_cases("*bert-*", "*llama-*", "*gemma3_text-*", "*gpt2-bf16")
 @on_each_gpu
 def test_blocks_run_packed_from_graphs(family, precision):

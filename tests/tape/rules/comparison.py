@@ -8,9 +8,9 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from wavelet.tape.parts import Marked, Packed
-from wavelet.tape.strides import CONTIGUOUS
-from wavelet.tape.tensor import LazyTensor
+from wavelet.tape.lazy.parts import Marked, Packed
+from wavelet.tape.lazy.strides import CONTIGUOUS
+from wavelet.tape.lazy.tensor import LazyTensor
 
 from .sides import Side
 

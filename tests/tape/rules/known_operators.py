@@ -7,7 +7,7 @@ from torch import Tensor
 from torch.nn import functional as F
 from torch.overrides import get_testing_overrides
 
-from wavelet.tape.rulebook import RULES
+from wavelet.tape.operators.rulebook import RULES
 
 from .arguments import Arguments
 from .subjects import Subject

@@ -10,11 +10,11 @@ import random
 import torch
 from torch import nn
 
-from wavelet.tape.call import OperatorCall
-from wavelet.tape.parts import Marked, Packed
-from wavelet.tape.rows import LazyRows
-from wavelet.tape.strides import strides_of
-from wavelet.tape.tokens import RealTokens, placed, token_dims
+from wavelet.tape.lazy.parts import Marked, Packed
+from wavelet.tape.lazy.rows import LazyRows
+from wavelet.tape.lazy.strides import strides_of
+from wavelet.tape.lazy.tokens import RealTokens, placed, token_dims
+from wavelet.tape.operators.call import OperatorCall
 
 LAYOUTS = "BTD", "BTD", "BTD", "BHTD", "ND", "TBD", "BDT", "BTHD", "BT", "N", "BHTS"
 PACKED = "packed", "packed", "waiting", "other tokens"

@@ -9,7 +9,7 @@ from torch.nn import functional as F
 
 import wavelet
 from wavelet.tape.forward import here
-from wavelet.tape.tape import Tape
+from wavelet.tape.recording.tape import Tape
 
 from .operands import Draw
 

@@ -9,9 +9,11 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from wavelet.tape import boundaries, dispatch, modules  # noqa: F401  (the last has a rule too)
-from wavelet.tape.mode import without_mode
-from wavelet.tape.rulebook import COMPOSITES, LIBRARY_RULES, OUT_OF_PLACE, RULES
+from wavelet.tape.boundaries import interceptors
+from wavelet.tape.entry import modules  # noqa: F401  (it has a rule too)
+from wavelet.tape.entry.mode import without_mode
+from wavelet.tape.operators import dispatch
+from wavelet.tape.operators.rulebook import COMPOSITES, LIBRARY_RULES, OUT_OF_PLACE, RULES
 from wavelet.tape.savings import name_of
 
 from .calls import GENERATORS
@@ -98,7 +100,7 @@ def _generator_of(operator):
 def _tied(*args):
     """As `boundaries.pass_through_ddp` calls it."""
     with without_mode():
-        return dispatch.run_lazily(boundaries.tied, args, {}, boundaries.tied)
+        return dispatch.run_lazily(interceptors.tied, args, {}, interceptors.tied)
 
 
 def all_subjects():
@@ -107,7 +109,7 @@ def all_subjects():
     operators = dict.fromkeys(key for key in (*RULES, *OUT_OF_PLACE, *COMPOSITES) if key not in for_writes)
     return [
         *(
-            Subject(qualified_name(key), _tied if key is boundaries.tied else key, _generator_of(key), key)
+            Subject(qualified_name(key), _tied if key is interceptors.tied else key, _generator_of(key), key)
             for key in operators
         ),
         *(Subject(name, STAND_INS.get(name), GENERATORS.get(name), name) for name in LIBRARY_RULES),

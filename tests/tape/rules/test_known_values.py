@@ -4,7 +4,7 @@ from unittest import mock
 
 import pytest
 
-from wavelet.tape import dispatch, known_values
+from wavelet.tape.operators import dispatch, known_values
 
 from .comparison import compare
 from .known_operators import operators_on_known_values

@@ -4,11 +4,11 @@ import pytest
 import torch
 from torch import Tensor
 
-from wavelet.tape.call import OperatorCall
-from wavelet.tape.parts import Marked
-from wavelet.tape.rulebook import RULES
+from wavelet.tape.lazy.parts import Marked
+from wavelet.tape.lazy.strides import CONTIGUOUS
+from wavelet.tape.operators.call import OperatorCall
+from wavelet.tape.operators.rulebook import RULES
 from wavelet.tape.rules import elementwise, indexing, products
-from wavelet.tape.strides import CONTIGUOUS
 
 from .comparison import compare
 from .subjects import all_subjects

@@ -37,11 +37,11 @@ def doctor(device):
 
 
 @on_cuda
-def test_on_a_gpu_it_compares_six_ways_in_two_precisions():
+def test_on_a_gpu_it_compares_seven_ways_in_two_precisions():
     code, printed, rows = doctor("cuda")
     assert code == 0
     assert "on emulated GPU" in printed
-    assert len(rows) == 12 == printed.count("\n| ") - 1
+    assert len(rows) == 14 == printed.count("\n| ") - 1
     for precision in ("float32", "bf16"):
         plain, skipping, bounded = (
             rows[way, precision] for way in ("plain loop", "always skipping", "half the memory")
@@ -49,6 +49,8 @@ def test_on_a_gpu_it_compares_six_ways_in_two_precisions():
         assert "less work on tokens" in skipping["schedule"]
         assert 0 < skipping["gradient_error"] < (1e-5 if precision == "float32" else 3e-2)
         assert bounded["peak_bytes"] < 0.6 * plain["peak_bytes"], (bounded, plain)
+        assert "CUDA graphs" in rows["programs", precision]["schedule"]
+        assert rows["programs", precision]["gradient_error"] < (1e-5 if precision == "float32" else 3e-2)
         exact = rows["overlapped accumulation", precision]
         assert exact["reserved_bytes"] > 0
         assert "tick-tock over 4 batches" in exact["schedule"]

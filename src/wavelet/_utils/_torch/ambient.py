@@ -90,7 +90,9 @@ def has_usual_dispatch() -> bool:
 def has_no_modes() -> bool:
     """Whether no mode at all is active, apart from a default device, and no transform or tracer."""
     is_bare = not torch._C._len_torch_dispatch_stack() and has_usual_dispatch()
-    return is_bare and not any(isinstance(mode, Bystander) for mode in torch.overrides._get_current_function_mode_stack())
+    return is_bare and not any(
+        isinstance(mode, Bystander) for mode in torch.overrides._get_current_function_mode_stack()
+    )
 
 
 def is_in_function() -> bool:

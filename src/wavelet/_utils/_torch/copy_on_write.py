@@ -47,7 +47,7 @@ def lazy_clone(tensor: Tensor) -> Tensor | None:
 def lazy_clones_on_gpu(tensors: Sequence[Tensor]) -> list[Tensor] | None:
     """Return lazy clones without a graph, or None if torch cannot share one of the tensors.
 
-    NumPy cannot point to a GPU's memory, and torch's own aliases share the storage that is marked, so nothing is checked.
+    NumPy cannot point to a GPU's memory, and torch's own aliases share the storage that is marked.
     """
     try:
         with torch.no_grad():

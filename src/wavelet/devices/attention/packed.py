@@ -16,7 +16,7 @@ from wavelet._utils._torch.cuda_graphs import flash_attention
 from wavelet.devices.attention.texts import Texts
 
 RANDOM_NUMBERS = 2**36
-"""By how much attention with dropout advances the generator's offset, whichever kernel runs. None of them draws more."""
+"""By how much attention with dropout advances the generator's offset, whichever kernel runs. None draws more."""
 _FLASH_MIN_CAPABILITY = 8, 0
 _FLASH_FEATURES = range(8, 192 + 1, 8)
 """The sizes of a head for which flash attention has a backward on every GPU. Some also take up to 256."""

@@ -38,7 +38,7 @@ from wavelet.exchange import Exchange
 from wavelet.model.buffers_and_attributes import ABSENT, BufferSlots, Slot, write
 from wavelet.model.loss import num_targets, split_result
 from wavelet.model.snapshot import Snapshot
-from wavelet.tape.scopes import leave_alone, on_this_thread
+from wavelet.tape.entry.scopes import leave_alone, on_this_thread
 
 
 @dataclass

@@ -34,7 +34,7 @@ from wavelet.engine.common.state import check_state, common_state, load_common, 
 from wavelet.engine.common.step import Step
 from wavelet.engine.optimizers import HyperParameters
 from wavelet.exchange import Alone, Share
-from wavelet.tape.scopes import ModelScope, leave_alone
+from wavelet.tape.entry.scopes import ModelScope, leave_alone
 from wavelet.waves.memory import NewPath
 from wavelet.waves.memory.plan import Plan
 from wavelet.waves.progress_events import Event

@@ -25,7 +25,7 @@ from wavelet.microbatches.merging import joined
 from wavelet.microbatches.microbatch import Microbatch
 from wavelet.microbatches.weighting import SUM
 from wavelet.model.loss import split_result
-from wavelet.tape.scopes import leave_alone, on_this_thread
+from wavelet.tape.entry.scopes import leave_alone, on_this_thread
 from wavelet.waves.memory.edges import is_watched
 
 SAMPLES_TO_TRY = 32

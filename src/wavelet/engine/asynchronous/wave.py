@@ -19,7 +19,7 @@ from wavelet.engine.asynchronous.rules.rule import UpdateRule
 from wavelet.engine.optimizers import HyperParameters
 from wavelet.exchange import Share
 from wavelet.model.compiling import is_compiled
-from wavelet.tape.scopes import leave_alone, on_this_thread
+from wavelet.tape.entry.scopes import leave_alone, on_this_thread
 from wavelet.waves.progress_events import Watcher
 from wavelet.waves.turns import NoProgressError, Stopped
 

@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 
 from wavelet.engine.optimizers import members
 from wavelet.engine.optimizers.optional_closure import step_with_optional_closure
-from wavelet.tape.scopes import leave_alone, on_this_thread
+from wavelet.tape.entry.scopes import leave_alone, on_this_thread
 
 FUSED = (torch.optim.Adam, torch.optim.AdamW)
 """The exact optimizer types whose steps are fused.

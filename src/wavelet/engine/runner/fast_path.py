@@ -9,10 +9,10 @@ from torch import nn
 
 from wavelet.engine.common.options import Options
 from wavelet.engine.runner.model import Model
-from wavelet.tape.adoption import Adopter
+from wavelet.tape.entry.adoption import Adopter
+from wavelet.tape.entry.scopes import Claim, leave_alone, on_this_thread
 from wavelet.tape.forward import ModelState, Switches
 from wavelet.tape.savings import Savings
-from wavelet.tape.scopes import Claim, leave_alone, on_this_thread
 
 
 class FastPath:
@@ -26,6 +26,8 @@ class FastPath:
         # The ranks of a tensor-parallel model must call the same operators, whatever padding each of them finds.
         self.switches = None if options.compile or model.is_tensor_parallel else options.tuning.switches
         self._model = model
+        # No plan counts the pool of the CUDA graphs, and an asynchronous rule's backward could run during a capture.
+        self._allows_programs = options.memory_limit is None and options.update == "synchronous"
         self._adopters: dict[Switches, Adopter] = {}
         self._savings = Savings()
         self._of_evaluations = Savings()
@@ -64,7 +66,8 @@ class FastPath:
         """Restore what `state_dict` returned."""
         if self.switches is None:
             return
-        self._adopters[self.switches] = adopter = Adopter(self.switches)
+        self._adopters.pop(self.switches, None)
+        adopter = self._adopter(self.switches)
         for name, module in self._model.module.named_modules():
             if name in state and (claim := adopter.claim(self._savings, module, None)) is not None:
                 for hints, stored in zip((claim.model.training, claim.model.evaluation), state[name], strict=True):
@@ -76,5 +79,5 @@ class FastPath:
 
     def _adopter(self, switches: Switches) -> Adopter:
         if switches not in self._adopters:
-            self._adopters[switches] = Adopter(switches)
+            self._adopters[switches] = Adopter(switches, allows_programs=self._allows_programs)
         return self._adopters[switches]

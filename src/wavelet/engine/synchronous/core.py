@@ -28,7 +28,7 @@ from wavelet.engine.runner.shares import Shares
 from wavelet.engine.synchronous.update.updater import Updater
 from wavelet.exchange import ExchangeError
 from wavelet.microbatches.rehearsal import RehearsalClock
-from wavelet.tape.scopes import ModelScope, leave_alone
+from wavelet.tape.entry.scopes import ModelScope, leave_alone
 from wavelet.waves.turns import NoProgressError
 
 if TYPE_CHECKING:

@@ -28,7 +28,8 @@ def launch(arguments: Sequence[str]) -> None:
         hint = ". Write wavelet run in place of python, and not before it" if target.startswith("python") else ""
         parser.error(f"there is no file {target!r}{hint}")
     try:
-        options = options_for(given.budget, fast_evaluation=not given.no_fast_evaluation, waves=given.waves)
+        fast_evaluation = not given.no_fast_evaluation
+        options = options_for(given.budget, fast_evaluation=fast_evaluation, waves=given.waves, skip=given.skip)
     except ValueError as error:
         parser.error(str(error))
 
@@ -37,6 +38,8 @@ def launch(arguments: Sequence[str]) -> None:
         flags.append("--no-fast-evaluation")
     if given.waves:
         flags.append("--waves")
+    if given.skip:
+        flags.append("--skip")
     if own_module := module_named_like_wavelet(target, is_module=given.is_module):
         budget_note = "" if given.budget is None else " and without the budget"
         print(
@@ -63,11 +66,12 @@ def launch(arguments: Sequence[str]) -> None:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         "wavelet run",
-        usage="wavelet run [--waves | --budget BUDGET] [--no-fast-evaluation] (SCRIPT | -m MODULE) [ARGS ...]",
+        usage="wavelet run [--skip] [--waves | --budget BUDGET] [--no-fast-evaluation] (SCRIPT | -m MODULE) [ARGS ...]",
         description="Run any training script with Wavelet, without an edit.",
         epilog="On several ranks: torchrun --nproc-per-node 2 -m wavelet run --waves train.py",
         allow_abbrev=False,
     )
+    parser.add_argument("--skip", action="store_true", help="On a GPU, skip the padding and use CUDA graphs.")
     parser.add_argument("--waves", action="store_true", help="Hide half of DDP's all-reduce behind the next forward.")
     parser.add_argument("--budget", help="Limit a Trainer's memory: auto, a ratio such as 1.25x, or 2GiB.")
     parser.add_argument("--no-fast-evaluation", action="store_true", help="Leave evaluation as the script has it.")

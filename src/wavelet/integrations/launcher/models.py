@@ -1,7 +1,7 @@
 """Optimizes each model of a script from its first call on, and gives the script the faster update."""
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 
 import torch
 from torch import nn
@@ -9,12 +9,12 @@ from torch.optim import Optimizer
 
 from wavelet._utils._torch.modules import parameter_table
 from wavelet._utils._torch.optimizers import add_step_listener, remove_step_listener
-from wavelet.integrations.launcher.update import FUSED_ADAM
+from wavelet.integrations.launcher.update import FUSED_ADAM, FUSED_ADAM_ON_GPU
 from wavelet.integrations.summary import SUMMARY
-from wavelet.tape.adoption import Adopter
+from wavelet.tape.entry.adoption import Adopter
+from wavelet.tape.entry.scopes import Claim, in_this_process, leave_alone
 from wavelet.tape.forward import ModelState, Switches
 from wavelet.tape.savings import Savings
-from wavelet.tape.scopes import Claim, in_this_process, leave_alone
 from wavelet.waves.schedules import Schedule
 from wavelet.waves.schedules.whole import whole_batch
 
@@ -26,11 +26,13 @@ class ScriptModels:
 
     Args:
         fast_evaluation: Whether evaluations are optimized too.
+        on_gpu: Whether models and optimizers on a GPU are optimized too.
         on_training: Called for each forward with a gradient, and for each step of an optimizer.
     """
 
-    def __init__(self, *, fast_evaluation: bool, on_training: Callable[[], None]) -> None:
+    def __init__(self, *, fast_evaluation: bool, on_gpu: bool, on_training: Callable[[], None]) -> None:
         self._has_fast_evaluation, self._on_training = fast_evaluation, on_training
+        self._on_gpu = on_gpu
         self._training, self._evaluation = Savings(), Savings()
         self._before_last_step = Savings()
         self._has_stepped = False
@@ -46,10 +48,11 @@ class ScriptModels:
     def optimized(self) -> Iterator[None]:
         """Surround the life of the launcher's patch."""
         SUMMARY.watch(training=self._training, evaluation=self._evaluation)
-        self._adopter = Adopter(Switches())
+        self._adopter = Adopter(Switches(skip=self._on_gpu or None))
         add_step_listener(self._note_step)
         try:
-            with in_this_process(self._claim), FUSED_ADAM.applied():
+            on_gpu = FUSED_ADAM_ON_GPU.applied() if self._on_gpu else nullcontext()
+            with in_this_process(self._claim), FUSED_ADAM.applied(), on_gpu:
                 yield
         finally:
             remove_step_listener(self._note_step)

@@ -51,7 +51,8 @@ class ScriptPatch(FrameworkPatch):
         from wavelet.integrations.launcher.ranks import following_ranks
 
         fast_evaluation = self.options.get("fast_evaluation", True)
-        self._models = ScriptModels(fast_evaluation=fast_evaluation, on_training=self._warn_of_own_loop)
+        on_gpu = self.options.get("skip", False)
+        self._models = ScriptModels(fast_evaluation=fast_evaluation, on_gpu=on_gpu, on_training=self._warn_of_own_loop)
         self._changes.enter_context(self._models.optimized())
         self._changes.enter_context(following_ranks(with_waves=self.options.get("waves", False)))
 
@@ -68,7 +69,9 @@ class CommandPatch(ScriptPatch):
         super().__init__(options, restart_wrappers(["-m", "wavelet", "run", *flags]))
 
 
-def patch(*, budget: str | int | None = None, fast_evaluation: bool = True, waves: bool = False) -> ScriptPatch:
+def patch(
+    *, budget: str | int | None = None, fast_evaluation: bool = True, waves: bool = False, skip: bool = False
+) -> ScriptPatch:
     """Optimize every model that the program calls from now on, as ``wavelet run`` does.
 
     It imports neither torch nor a framework, and may come before or after their imports. A further call replaces this
@@ -79,6 +82,7 @@ def patch(*, budget: str | int | None = None, fast_evaluation: bool = True, wave
             the Trainer of transformers or of Lightning.
         fast_evaluation: Whether evaluation and prediction get skipping and the fast kernels too.
         waves: Whether DDP gets exact waves, so that each forward hides half of the all-reduce before it.
+        skip: Whether models on a GPU are optimized too, as by ``wavelet.optimize(model, skip=True)``.
 
     Raises:
         ValueError: The budget makes no sense, or is combined with the waves.
@@ -87,7 +91,7 @@ def patch(*, budget: str | int | None = None, fast_evaluation: bool = True, wave
     given = command.options if command else {}
     budget = given.get("budget") if budget is None else budget
     waves = waves or given.get("waves", False)
-    return ScriptPatch(given | options_for(budget, fast_evaluation=fast_evaluation, waves=waves))
+    return ScriptPatch(given | options_for(budget, fast_evaluation=fast_evaluation, waves=waves, skip=skip))
 
 
 def load_ipython_extension(_shell: object) -> None:
@@ -103,9 +107,11 @@ def unload_ipython_extension(_shell: object) -> None:
         SUMMARY.report()
 
 
-def options_for(budget: str | int | None, *, fast_evaluation: bool, waves: bool) -> dict[str, Any]:
+def options_for(budget: str | int | None, *, fast_evaluation: bool, waves: bool, skip: bool) -> dict[str, Any]:
     """Return a patch's options. A mistyped budget raises a ValueError now, and not after the script has loaded."""
     options: dict[str, Any] = {} if fast_evaluation else {"fast_evaluation": False}
+    if skip:
+        options["skip"] = True
     if budget is None:
         return {**options, "waves": True} if waves else options
     if waves:

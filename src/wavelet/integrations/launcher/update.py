@@ -1,4 +1,4 @@
-"""Runs a script's Adam and AdamW in torch's fused kernel on a CPU, and on the used rows alone of a large table.
+"""Runs a script's Adam and AdamW in torch's fused kernel, and on a CPU on the used rows alone of a large table.
 
 The patch is below the optimizer, so its groups, its state and its hooks stay as they are.
 """
@@ -12,12 +12,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from wavelet._utils._torch import foreach
 from wavelet._utils._torch.patches import Patch, lend_attribute
 from wavelet.devices.zeros import release_as_zeros_
 from wavelet.engine.optimizers.optimizer_step import may_fuse, suits_fused_kernel
 from wavelet.engine.optimizers.table_rows import LARGE_TABLE, few_used_rows, write_step
+from wavelet.tape.entry.scopes import leave_alone
 from wavelet.tape.forward import here
-from wavelet.tape.scopes import leave_alone
 
 _Lists = tuple[list[Tensor], ...]
 _NUM_LISTS = 6
@@ -25,7 +26,7 @@ _NUM_LISTS = 6
 
 
 def _adam(original: Callable[..., None], *tensors: list[Tensor], **options: Any) -> None:
-    if torch.compiler.is_compiling() or here.scope is leave_alone or not _is_eligible(tensors, options):
+    if torch.compiler.is_compiling() or here.scope is leave_alone or not _is_eligible(tensors, options, "cpu"):
         original(*tensors, **options)
         return
     step = partial(original, **{**options, "fused": True})
@@ -37,6 +38,26 @@ def _adam(original: Callable[..., None], *tensors: list[Tensor], **options: Any)
     step(*_at(tensors, dense_positions))
     if not options.get("fused"):
         torch.autograd.graph.increment_version(weights)  # as the loop does, so that a stale graph still raises
+
+
+def _adam_on_gpu(original: Callable[..., None], *tensors: list[Tensor], **options: Any) -> None:
+    """The kernel counts the steps on the GPU. It gets copies, so that the optimizer's own counters stay on the host."""
+    is_left_alone = torch.compiler.is_compiling() or here.scope is leave_alone or options.get("fused")
+    if is_left_alone or not _is_eligible(tensors, options, "cuda") or not _has_counters_on_host(tensors):
+        original(*tensors, **options)
+        return
+    *others, counters = tensors
+    weights = tensors[0]
+    copies = torch.stack(counters).to(weights[0].device, non_blocking=True).unbind()
+    original(*others, list(copies), **{**options, "fused": True})
+    foreach.add_(counters, 1)
+    torch.autograd.graph.increment_version(weights)
+
+
+def _has_counters_on_host(tensors: _Lists) -> bool:
+    weights, *_, counters = tensors
+    has_one_device = len({weight.device for weight in weights}) == 1
+    return has_one_device and all(counter.is_cpu and not counter.dim() for counter in counters)
 
 
 def _at(tensors: _Lists, positions: list[int]) -> _Lists:
@@ -61,8 +82,8 @@ def _step_used_rows(step: Callable[..., None], tensors: _Lists, options: dict[st
     return True
 
 
-def _is_eligible(tensors: _Lists, options: dict[str, Any]) -> bool:
-    """Whether this is a call as ``Adam.step`` makes it, for weights on the CPU, and may use the fused kernel."""
+def _is_eligible(tensors: _Lists, options: dict[str, Any], device_type: str) -> bool:
+    """Whether this is a call as ``Adam.step`` makes it, for weights on such a device, and may use the fused kernel."""
     if len(tensors) != _NUM_LISTS or options.get("grad_scale") is not None or options.get("found_inf") is not None:
         return False
     group = {**options, "betas": (options.get("beta1"), options.get("beta2"))}
@@ -70,13 +91,18 @@ def _is_eligible(tensors: _Lists, options: dict[str, Any]) -> bool:
         return False
     weights, gradients, means, squares, maxima, counters = tensors
     per_weight = zip(weights, gradients, means, squares, *([maxima] if maxima else []), strict=True)
+    if not all(weight.device.type == device_type for weight in weights):
+        return False
+    # The kernel first advances all counters, and then updates all weights at once.
+    is_each_listed_once = len(set(map(id, weights))) == len(set(map(id, counters))) == len(weights)
     has_usual_counters = all(counter.dtype is torch.float32 for counter in counters)
-    return has_usual_counters and all(own[0].is_cpu and suits_fused_kernel(*own) for own in per_weight)
+    return is_each_listed_once and has_usual_counters and all(suits_fused_kernel(*own) for own in per_weight)
 
 
-def _install(stack: ExitStack) -> None:
+def _install(replacement: Callable[..., None], stack: ExitStack) -> None:
     module = importlib.import_module("torch.optim.adam")  # the package hides its submodules
-    lend_attribute(stack, module, "adam", partial(_adam, module.adam))
+    lend_attribute(stack, module, "adam", partial(replacement, module.adam))
 
 
-FUSED_ADAM = Patch("fused adam", _install)
+FUSED_ADAM = Patch("fused adam", partial(_install, _adam))
+FUSED_ADAM_ON_GPU = Patch("fused adam on a GPU", partial(_install, _adam_on_gpu))

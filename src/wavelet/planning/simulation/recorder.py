@@ -30,7 +30,7 @@ from wavelet.model.graph import Graph
 from wavelet.model.loss import split_result
 from wavelet.planning.simulation.layers import Layers
 from wavelet.planning.simulation.workload import UsedRows, Workload
-from wavelet.tape.scopes import leave_alone, on_this_thread
+from wavelet.tape.entry.scopes import leave_alone, on_this_thread
 from wavelet.waves.schedules import Schedule
 from wavelet.waves.weight_gradients import WeightGradient, find_weight_gradients
 

@@ -16,7 +16,7 @@ from wavelet.devices.convolutional.subclasses import InsideSubclass, may_gain_in
 from wavelet.devices.convolutional.widened import Widened, gains_if_widened
 from wavelet.devices.products import selection, split
 from wavelet.devices.products.calls import rounded_copy
-from wavelet.tape import audit
+from wavelet.tape.auditing import audit
 from wavelet.tape.forward import ForwardPass, handles
 from wavelet.tape.images.convolution_node import ConvolutionPlan, ConvolutionSettings, KernelConvolution
 from wavelet.tape.images.operands import ImageOperand, converts_for_convolution, handles_images, note_conversion

@@ -22,8 +22,8 @@ from wavelet.tape.images.hidden import HiddenImages
 from wavelet.tape.images.operands import HANDLERS, may_hide
 from wavelet.tape.images.safe_operators import OPERATORS, run_safely
 from wavelet.tape.images.tensor import ImageTensor, hidden_state
+from wavelet.tape.lazy.substitute import Substitute, replaced, substitutes_in
 from wavelet.tape.savings import name_of
-from wavelet.tape.substitute import Substitute, replaced, substitutes_in
 
 _PROPERTIES = "ndim dtype device layout requires_grad is_leaf is_cpu is_cuda is_mps is_xpu is_meta is_nested is_sparse"
 _METADATA = frozenset(
@@ -76,7 +76,7 @@ def _on_exposed_values(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any],
     plain_args, plain_kwargs = replaced((args, kwargs), exposed)
     if not substitute_of:
         raise LazyTensorError(f"{name_of(func)} gets an activation in an unusual container", ImageTensor.switch)
-    has_lazy_operand = next(substitutes_in((plain_args, plain_kwargs)), None) is not None
+    has_lazy_operand = bool(substitutes_in((plain_args, plain_kwargs)))
     if is_compiled or has_lazy_operand:
         result = func(*plain_args, **plain_kwargs)
     else:

@@ -24,7 +24,7 @@ from wavelet.devices.convolutional.library import channels_last
 from wavelet.devices.convolutional.native import ImageKernels, image_kernels
 from wavelet.devices.convolutional.normalization import NormSettings
 from wavelet.devices.convolutional.strides import is_channels_last, with_usual_strides
-from wavelet.tape import audit
+from wavelet.tape.auditing import audit
 from wavelet.tape.forward import ForwardPass
 from wavelet.tape.images.hidden import HiddenImages
 from wavelet.tape.images.normalization_nodes import Activated, FusedActivation, KernelNormalization

@@ -11,7 +11,7 @@ from wavelet._utils._torch.interception import apply_own, is_in_checkpoint
 from wavelet.devices.convolutional import calls
 from wavelet.devices.convolutional.sliding_windows import NativeWindows, SquareWindow
 from wavelet.devices.convolutional.strides import with_usual_strides
-from wavelet.tape import audit
+from wavelet.tape.auditing import audit
 from wavelet.tape.forward import ForwardPass
 from wavelet.tape.images.gradients import Gradients, for_node, is_ordinary_backward
 from wavelet.tape.images.operands import ImageOperand, handles_images

@@ -10,13 +10,13 @@ from torch.nn import functional as F
 from wavelet._utils._torch.tensors import is_plain_memory, version_of
 from wavelet.devices.convolutional.safe import COMBINING, SAFE, SPLITS, SUMS, is_safe_call
 from wavelet.devices.convolutional.strides import has_usual_order, is_channels_last, with_usual_strides
-from wavelet.tape import audit
+from wavelet.tape.auditing import audit
 from wavelet.tape.forward import ForwardPass
 from wavelet.tape.images.gradients import Gradients
 from wavelet.tape.images.hidden import HiddenImages
 from wavelet.tape.images.tensor import ImageTensor, has_two_layouts, hidden_state, hide
 from wavelet.tape.kernels.dropout import takes_dropout
-from wavelet.tape.substitute import replaced
+from wavelet.tape.lazy.substitute import replaced
 
 OPERATORS = SAFE - {torch.conv2d, torch.conv_transpose2d}
 """Torch's node would give the weight of a convolution a channels-last gradient, so those always get ours."""

@@ -10,7 +10,7 @@ from wavelet._utils._torch.tensors import wrapper_of
 from wavelet.devices.convolutional.calls import has_image_dtype
 from wavelet.devices.convolutional.strides import has_usual_strides
 from wavelet.tape.images.hidden import HiddenImages
-from wavelet.tape.substitute import Substitute
+from wavelet.tape.lazy.substitute import Substitute
 
 
 class ImageTensor(Substitute):

@@ -23,11 +23,11 @@ from wavelet.devices.attention.native import native_attention
 from wavelet.devices.attention.portable import PortableAttention
 from wavelet.devices.attention.problem import Dropout, Ranges
 from wavelet.devices.dropout import Mask
-from wavelet.tape import audit
+from wavelet.tape.auditing import audit
 from wavelet.tape.forward import ForwardPass, handles
-from wavelet.tape.held import HeldTensor, hold_shared
-from wavelet.tape.parts import with_dims
-from wavelet.tape.tokens import RealTokens
+from wavelet.tape.lazy.parts import with_dims
+from wavelet.tape.lazy.tokens import RealTokens
+from wavelet.tape.recording.held import HeldTensor, hold_shared
 
 
 class _KeyRanges:

@@ -24,8 +24,8 @@ from wavelet.devices.attention.packed import (
 from wavelet.devices.attention.texts import KeyBounds, Texts
 from wavelet.devices.graphs import RandomPosition
 from wavelet.tape.forward import ForwardPass, Switches, handles
-from wavelet.tape.held import TensorMemo
-from wavelet.tape.tokens import RealTokens
+from wavelet.tape.lazy.tokens import RealTokens
+from wavelet.tape.recording.held import TensorMemo
 
 
 def is_self_attention(given: Arguments) -> bool:

@@ -18,7 +18,7 @@ from wavelet.devices.products.calls import LinearCall
 from wavelet.devices.products.function import FastProduct
 from wavelet.devices.products.row_counts import FINE, are_rounded, dtype_of_product, extended
 from wavelet.devices.products.widened import WidenedProduct
-from wavelet.tape import audit
+from wavelet.tape.auditing import audit
 from wavelet.tape.forward import ForwardPass
 
 _MIN_TERMS = 8192

@@ -14,14 +14,14 @@ from wavelet._utils._torch.interception import has_users_saved_tensor_hooks
 from wavelet._utils._torch.lookups import are_updates_pending
 from wavelet._utils._torch.modules import has_any_hooks
 from wavelet.devices.graphs import is_on_default_stream
-from wavelet.tape.arguments import mapped_tensors, tensors_in
+from wavelet.tape.entry.mode import inside
 from wavelet.tape.forward import ForwardPass, here
-from wavelet.tape.mode import inside
+from wavelet.tape.lazy.substitute import Substitute
+from wavelet.tape.operators.arguments import find_arguments, map_arguments
 from wavelet.tape.programs.passes import StackPass
 from wavelet.tape.programs.program import NoProgramError
 from wavelet.tape.programs.stacks import PATIENCE, Place, Stack, Stacks
 from wavelet.tape.programs.tracing import BlockCall
-from wavelet.tape.substitute import Substitute
 
 _CHECKPOINT = "_gradient_checkpointing_func"
 """The attribute through which a block of transformers checkpoints its forward."""
@@ -79,9 +79,11 @@ class BlockCalls:
             function = partial(self._run, forward, place, block, function.func, **function.keywords)
         return checkpoint(function, *args)
 
-    def _run(self, forward: ForwardPass, place: Place, block: nn.Module, method: Any, /, *args: Any, **kwargs: Any) -> Any:
+    def _run(
+        self, forward: ForwardPass, place: Place, block: nn.Module, method: Any, /, *args: Any, **kwargs: Any
+    ) -> Any:
         call = BlockCall(block, method, args, kwargs)
-        tensors = tensors_in((args, kwargs), Tensor)
+        tensors = find_arguments((args, kwargs), Tensor)
         if not tensors:
             return call.run_plainly()
         is_recomputation = is_in_backward()
@@ -110,8 +112,8 @@ class BlockCalls:
     def _run_program(self, forward: ForwardPass, place: Place, call: BlockCall, *, is_recomputation: bool) -> Any:
         stack = place.stack
         if here.block is not None:
-            call = mapped_tensors(call, here.block.operand, Substitute)
-        lead = tensors_in(call, Tensor)[0]
+            call = map_arguments(call, here.block.operand, Substitute)
+        lead = find_arguments(call, Tensor)[0]
         if is_recomputation:
             stack_pass = StackPass(forward, stack, lead, is_recomputation=True)
         else:

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from wavelet._utils._torch.ambient import Ambient
-from wavelet._utils._torch.autograd import SelfContainedFunction, keeps_graph
+from wavelet._utils._torch.autograd import keeps_graph
 from wavelet._utils._torch.interception import apply_own_with_results, is_in_checkpoint, is_in_transform
 from wavelet._utils._torch.tensors import has_storage
 from wavelet.devices.attention.packed import Layout
@@ -24,8 +24,8 @@ from wavelet.tape.programs.program import Body
 Gradients = list[Tensor | None]
 
 
-class Bucket(NamedTuple):
-    """The rows of a packed call, rounded up. ``sources`` is the row that each repeats, which is the last for a spare."""
+class RowBucket(NamedTuple):
+    """The rows of a packed call, rounded up. Each is a copy of its row in ``sources``: a spare one of the last."""
 
     count: int
     sources: Tensor
@@ -34,12 +34,12 @@ class Bucket(NamedTuple):
 class Packing(NamedTuple):
     """What a packed body needs beside its rows: their bucket, each attention's layout, and its dropout masks."""
 
-    bucket: Bucket
+    bucket: RowBucket
     layouts: Sequence[Layout]
     draw: Callable[[], Noise]
 
 
-class Launch:
+class BlockLaunch:
     """What a body needs for one call.
 
     Args:
@@ -121,28 +121,35 @@ class Graphs(Protocol):
     def outputs(self) -> Sequence[Tensor]:
         """Return the forward's results, in memory of their own."""
 
-    def backward(self, launch: Launch, gradients: Sequence[Tensor | None]) -> Gradients | None:
+    def backward(self, launch: BlockLaunch, gradients: Sequence[Tensor | None]) -> Gradients | None:
         """Return the gradients of the trained operands, or None if the graph cannot give them."""
 
 
-def as_one_node(launch: Launch, graphs: Graphs | None, on_backward: Callable[[], None]) -> Sequence[Tensor]:
+def as_one_node(launch: BlockLaunch, graphs: Graphs | None, on_backward: Callable[[], None]) -> Sequence[Tensor]:
     """Return a call's outputs with one node behind them. Without ``graphs``, the forward runs here and keeps nothing."""
     if not launch.trained:
         return launch.compute(launch.inputs, launch.weights) if graphs is None else graphs.outputs()
     operands = (*launch.inputs, *launch.weights)
     launch.held.awaits_backward = True
-    return apply_own_with_results(Block, launch, graphs, on_backward, *[operands[place] for place in launch.trained])
+    return apply_own_with_results(
+        WholeBlock, launch, graphs, on_backward, *[operands[place] for place in launch.trained]
+    )
 
 
-class Block(SelfContainedFunction):
-    """A whole block. It saves nothing through autograd, so that a checkpoint around it has nothing to recompute."""
+class WholeBlock(torch.autograd.Function):
+    """A whole block. It saves nothing through autograd, so that a checkpoint around it has nothing to recompute.
+
+    Its backward may set the random state, so the engine must not run it beside a forward.
+    """
 
     @staticmethod
-    def forward(ctx: Any, launch: Launch, graphs: Graphs | None, on_backward: Any, *_: Tensor) -> tuple[Tensor, ...]:
+    def forward(
+        ctx: Any, launch: BlockLaunch, graphs: Graphs | None, on_backward: Any, *_: Tensor
+    ) -> tuple[Tensor, ...]:
         ctx.call = launch, graphs, on_backward
         ctx.set_materialize_grads(False)
         results = launch.compute(launch.inputs, launch.weights) if graphs is None else graphs.outputs()
-        outputs = tuple([result.detach() for result in results])  # torch forbids writes to a view that a function returns
+        outputs = tuple([result.detach() for result in results])  # torch forbids writes to a function's view
         ctx.mark_non_differentiable(*[outputs[place] for place in launch.body.constant_outputs])
         return outputs
 

@@ -10,7 +10,7 @@ from weakref import WeakSet
 from torch import Tensor
 
 from wavelet._utils._torch.copy_on_write import address_of, end_sharing, lazy_clones_on_gpu
-from wavelet.tape.held import have_same_bits
+from wavelet.tape.recording.held import have_same_bits
 
 
 class HeldOperands:

@@ -14,13 +14,13 @@ from wavelet._utils._torch.dynamo import example_of, expression_of
 from wavelet.devices.attention.function import Arguments
 from wavelet.devices.attention.packed import RANDOM_NUMBERS, Layout, Pattern, attend, can_use_flash
 from wavelet.devices.graphs import RandomPosition
-from wavelet.tape import audit
+from wavelet.tape.auditing import audit
 from wavelet.tape.errors import AuditError
-from wavelet.tape.held import TensorMemo
 from wavelet.tape.kernels.packed_attention import attend_densely, is_self_attention, layout_of_rows
+from wavelet.tape.lazy.tokens import RealTokens
 from wavelet.tape.programs import proof
 from wavelet.tape.programs.program import Body, NoProgramError, Program, examples_of
-from wavelet.tape.tokens import RealTokens
+from wavelet.tape.recording.held import TensorMemo
 
 
 class AttentionSite(NamedTuple):
@@ -139,7 +139,9 @@ class PackedProgram:
         dropouts = [node for node in program.graph.nodes if draws and proof.is_active_dropout(node)]
         rows = [graph.placeholder(f"rows_{place}") for place, _ in self.row_inputs]
         masks = {node: graph.placeholder(f"kept_{node.name}") for node in dropouts}
-        bounds = {node: [graph.placeholder(f"{kind}_{node.name}") for kind in ("starts", "offsets")] for node in attentions}
+        bounds = {
+            node: [graph.placeholder(f"{kind}_{node.name}") for kind in ("starts", "offsets")] for node in attentions
+        }
         copies: dict[fx.Node, Any] = {node: graph.node_copy(node) for node in program.weights}
         patterns = graph.placeholder("patterns")
         for node, (place, dim) in zip(rows, self.row_inputs, strict=True):

@@ -11,24 +11,24 @@ from wavelet._utils._torch.autograd import after_backward, current_backward
 from wavelet._utils._torch.cuda_graphs import unowned
 from wavelet._utils._torch.interception import saved_tensor_hooks
 from wavelet.devices.graphs import RandomPosition
-from wavelet.tape import aging
-from wavelet.tape.call import OperatorCall
 from wavelet.tape.forward import ForwardPass, here
-from wavelet.tape.held import HeldTensor
 from wavelet.tape.kernels.packed_attention import may_pack_attention
-from wavelet.tape.parts import Packed
-from wavelet.tape.programs.launch import Bucket, Launch, Packing, as_one_node
+from wavelet.tape.lazy.parts import Packed
+from wavelet.tape.lazy.rows import LazyRows
+from wavelet.tape.lazy.strides import CONTIGUOUS
+from wavelet.tape.lazy.tensor import LazyTensor
+from wavelet.tape.lazy.tokens import RealTokens
+from wavelet.tape.operators.call import OperatorCall
+from wavelet.tape.programs.launch import RowBucket, BlockLaunch, Packing, as_one_node
 from wavelet.tape.programs.operands import HeldOperands
 from wavelet.tape.programs.packing import PackedProgram
 from wavelet.tape.programs.program import Body, NoProgramError, Program
 from wavelet.tape.programs.recordings import Pass
 from wavelet.tape.programs.stacks import PATIENCE, Place, Stack
-from wavelet.tape.rows import LazyRows
+from wavelet.tape.recording import aging
+from wavelet.tape.recording.held import HeldTensor
+from wavelet.tape.recording.tape import Tape
 from wavelet.tape.rules.operands import packed_part
-from wavelet.tape.strides import CONTIGUOUS
-from wavelet.tape.tape import Tape
-from wavelet.tape.tensor import LazyTensor
-from wavelet.tape.tokens import RealTokens
 
 _MIN_ROW_STEP = 32
 _BUCKETS_PER_DOUBLING = 8
@@ -55,7 +55,7 @@ class StackPass:
         self._shape = lead.shape
         self._has_repeated: bool | None = None
         self._bodies: set[Body] = set()
-        self._buckets: dict[RealTokens, Bucket] = {}
+        self._buckets: dict[RealTokens, RowBucket] = {}
         self._on_backward = _OncePerBackward(stack.live_operands.prepare_for_update)
 
     def tokens_of(self, lead: Tensor, place: Place) -> RealTokens | None:
@@ -108,7 +108,7 @@ class StackPass:
         if mean_bytes > _BYTES_PER_PROCESSOR * num_processors and not body.is_fused:
             raise NoProgramError(f"{why}, and the GPU is busy without graphs")
         held = self._hold([*(weight for place, weight in enumerate(weights) if place not in body.written), *inputs])
-        launch = Launch(body, inputs, weights, held)
+        launch = BlockLaunch(body, inputs, weights, held)
         graphs = self.graphs.launch(launch, self._pool_bytes(program, lead.numel(), launch))
         if graphs is None:
             raise NoProgramError(f"{why}, and {self.graphs.obstacle}")
@@ -130,7 +130,9 @@ class StackPass:
         layouts = packed.layouts(forward.memo, inputs, tokens, grid, len(bucket.sources))
         rows = [self._rows_of(inputs[place], tokens, grid, dim) for place, dim in packed.row_inputs]
         held = self._hold([*weights, *ordinary])
-        launch = Launch(packed.body, rows, weights, held, Packing(bucket, layouts, partial(packed.draw, tokens, grid)))
+        launch = BlockLaunch(
+            packed.body, rows, weights, held, Packing(bucket, layouts, partial(packed.draw, tokens, grid))
+        )
         graphs = None
         if not self._is_recomputation:
             num_elements = len(bucket.sources) * rows[0].size(1)
@@ -204,7 +206,7 @@ class StackPass:
             body.fuse()
         body.bytes_so_far += program.cost_in_bytes(num_elements)
 
-    def _pool_bytes(self, program: Program, num_elements: int, launch: Launch) -> float:
+    def _pool_bytes(self, program: Program, num_elements: int, launch: BlockLaunch) -> float:
         keeps_activations = launch.trained and not launch.recomputes
         return program.bytes_per_element * num_elements * (self._stack.num_blocks if keeps_activations else 1)
 
@@ -213,14 +215,15 @@ class StackPass:
             way = f"{kind}, without graphs, since {self.graphs.obstacle}"
         else:
             way = f"{kind} and fused, from CUDA graphs" if body.is_fused else f"{kind}, from CUDA graphs"
+            self._forward.savings.kernels["CUDA graphs"] += 1
         self._forward.savings.programs[way] += 1
 
 
-def _bucket_of(tokens: RealTokens) -> Bucket:
+def _bucket_of(tokens: RealTokens) -> RowBucket:
     count = tokens.count
     step = max(_MIN_ROW_STEP, (1 << (count.bit_length() - 1)) // _BUCKETS_PER_DOUBLING)
     num_rows = -(-count // step) * step
-    return Bucket(count, torch.arange(num_rows, device=tokens.positions.device).clamp_(max=count - 1))
+    return RowBucket(count, torch.arange(num_rows, device=tokens.positions.device).clamp_(max=count - 1))
 
 
 def _replay(

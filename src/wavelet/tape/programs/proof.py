@@ -15,19 +15,19 @@ from torch.nn import functional as F
 
 from wavelet._utils._torch.dynamo import example_of, expression_of
 from wavelet.devices.graphs import RandomPosition
+from wavelet.tape.entry.mode import inside
 from wavelet.tape.forward import ForwardPass, ModelState, Switches
-from wavelet.tape.mode import inside
-from wavelet.tape.parts import Packed
+from wavelet.tape.lazy.parts import Packed
+from wavelet.tape.lazy.rows import LazyRows
+from wavelet.tape.lazy.strides import CONTIGUOUS
+from wavelet.tape.lazy.substitute import substitutes_in
+from wavelet.tape.lazy.tensor import LazyTensor
+from wavelet.tape.lazy.tokens import RealTokens
 from wavelet.tape.programs.program import NoProgramError, Program
-from wavelet.tape.rows import LazyRows
+from wavelet.tape.recording.tape import Tape, as_results
 from wavelet.tape.rules.indexing import for_each_dim, is_basic
 from wavelet.tape.rules.operands import packed_part
 from wavelet.tape.savings import Savings, name_of
-from wavelet.tape.strides import CONTIGUOUS
-from wavelet.tape.substitute import substitutes_in
-from wavelet.tape.tape import Tape, as_results
-from wavelet.tape.tensor import LazyTensor
-from wavelet.tape.tokens import RealTokens
 
 LENGTHS = 7, 2, 5
 """The texts of the proof's batch. Its sizes are primes, which no reshaping can confuse."""
@@ -41,7 +41,9 @@ def real_tokens(device: torch.device) -> RealTokens:
     return RealTokens(positions < torch.tensor(LENGTHS, device="cpu")[:, None], device)
 
 
-def prove(program: Program, inputs: Sequence[Tensor | None], dims: Sequence[int | None], weights: Sequence[Tensor]) -> int:
+def prove(
+    program: Program, inputs: Sequence[Tensor | None], dims: Sequence[int | None], weights: Sequence[Tensor]
+) -> int:
     """Return the multiplications of the linear layers for each token.
 
     Args:
@@ -91,7 +93,7 @@ class _TapeOfProof(Tape):
 
 
 class _Proof(fx.Interpreter):
-    """Runs a graph on lazy tensors. Attention and dropout, which a packed program replaces, only pass their input on."""
+    """Runs a graph on lazy tensors. Attention and dropout, which packing replaces, only pass their input on."""
 
     def __init__(self, program: Program, tokens: RealTokens) -> None:
         super().__init__(program.dense.graph)
@@ -107,11 +109,6 @@ class _Proof(fx.Interpreter):
         if node.op not in ("placeholder", "output"):
             self._check(node, result)
         return result
-
-    def fetch_args_kwargs_from_env(self, node: fx.Node) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """The rules take only plain lists, where a graph has immutable ones."""
-        args, kwargs = super().fetch_args_kwargs_from_env(node)
-        return tuple(map(_plain, args)), {name: _plain(value) for name, value in kwargs.items()}
 
     def _attend(self, node: fx.Node) -> Tensor:
         heads = [self.env[argument] for argument in self._attentions[node][:3]]
@@ -132,7 +129,7 @@ class _Proof(fx.Interpreter):
     def _check(self, node: fx.Node, result: Any) -> None:
         name = name_of(node.target)
         operands = [self.env[operand] for operand in node.all_input_nodes]
-        reads_tokens = next(substitutes_in(operands), None) is not None and not name.startswith("new_")
+        reads_tokens = bool(substitutes_in(operands)) and not name.startswith("new_")
         for value, example in zip(as_results(result), as_results(example_of(node)), strict=False):
             if isinstance(value, Tensor) and not self._is_by_token(value, example, reads_tokens=reads_tokens):
                 raise NoProgramError(f"the block mixes tokens, or depends on their positions, in {name}")
@@ -155,10 +152,6 @@ class _Proof(fx.Interpreter):
             return False
         has_fixed_features = all(isinstance(size, int) for dim, size in enumerate(sizes) if dim not in part.dims)
         return has_fixed_features and part.grid in (GRID, (self._tokens.size,))
-
-
-def _plain(argument: Any) -> Any:
-    return list(argument) if isinstance(argument, list) else argument
 
 
 def _is_size(node: fx.Node) -> bool:

@@ -13,8 +13,8 @@ import torch
 from torch import Tensor
 
 from wavelet.devices.graphs import GraphPool, has_room, kernel_choices
-from wavelet.tape.programs.launch import Gradients, Launch
-from wavelet.tape.programs.steps import Step, signature_of, warm_up
+from wavelet.tape.programs.launch import Gradients, BlockLaunch
+from wavelet.tape.programs.steps import CapturedBlock, signature_of, warm_up
 
 _MAX_LANES = 3
 """Enough for an anchor, a positive and a negative."""
@@ -35,7 +35,7 @@ class Lane:
 
     def __init__(self) -> None:
         self.pool: GraphPool | None = None
-        self.recordings: dict[Hashable, list[Step]] = {}
+        self.recordings: dict[Hashable, list[CapturedBlock]] = {}
         self.largest = 0.0
         self.owner: weakref.ref[Pass] | None = None
 
@@ -90,14 +90,14 @@ class Pass:
         self._lanes = lanes
         self._lane: Lane | None = None
         self._key: Hashable = None
-        self._steps: list[Step] = []
+        self._steps: list[CapturedBlock] = []
         self._num_launched = 0
         self._is_capturing = False
         self._warm: set[Hashable] = set()
         self.obstacle = lanes.failures[-1] if len(lanes.failures) >= _MAX_FAILURES else ""
-        self.pending: list[Step] = []
+        self.pending: list[CapturedBlock] = []
 
-    def launch(self, launch: Launch, pool_bytes: float) -> LaunchedStep | None:
+    def launch(self, launch: BlockLaunch, pool_bytes: float) -> LaunchedStep | None:
         """Launch a call's forward from a graph. Return None, with nothing changed, if there can be none.
 
         ``pool_bytes`` estimates the activations of the whole pass.
@@ -124,7 +124,7 @@ class Pass:
             self.pending.append(step)
         return LaunchedStep(self, step, launch)
 
-    def _begin(self, launch: Launch, signature: Hashable, pool_bytes: float) -> str:
+    def _begin(self, launch: BlockLaunch, signature: Hashable, pool_bytes: float) -> str:
         lane = self._lanes.take()
         if lane is None:
             return _NO_LANE
@@ -144,7 +144,7 @@ class Pass:
         self._lane, lane.owner = lane, weakref.ref(self)
         return ""
 
-    def _capture(self, launch: Launch) -> bool:
+    def _capture(self, launch: BlockLaunch) -> bool:
         assert self._lane is not None and self._lane.pool is not None
         body = launch.body
         try:
@@ -154,7 +154,7 @@ class Pass:
                 if forms not in self._warm:
                     self._warm.add(forms)
                     _warm_up_or_unfuse(launch, masks)
-                self._steps.append(Step(self._lane.pool, launch, masks))
+                self._steps.append(CapturedBlock(self._lane.pool, launch, masks))
         except RuntimeError as error:
             self._fail(error)
         return not self.obstacle
@@ -187,7 +187,9 @@ class Pass:
         self._steps, self.pending, self._is_capturing = [], [], False
         self._lane.clear()
 
-    def backward(self, step: Step, launch: Launch, gradients: Sequence[Tensor | None]) -> Gradients | None:
+    def backward(
+        self, step: CapturedBlock, launch: BlockLaunch, gradients: Sequence[Tensor | None]
+    ) -> Gradients | None:
         """Launch a step's backward, if its activations and its weights are still as its forward left them."""
         if step not in self.pending or self._is_capturing:
             return None
@@ -195,14 +197,16 @@ class Pass:
         launch.body.used_outputs = used
         is_valid = used == step.used_outputs and launch.held.are_untouched()
         place = self.pending.index(step)
-        if is_valid:
-            del self.pending[place:]  # the graph may overwrite the activations of the later blocks
+        if not is_valid:
+            del self.pending[place]
+            return None
+        try:
             return step.backward(launch, gradients)
-        del self.pending[place]
-        return None
+        finally:
+            del self.pending[place:]  # the graph may have overwritten the activations of the later blocks
 
 
-def _warm_up_or_unfuse(launch: Launch, masks: Sequence[Tensor]) -> None:
+def _warm_up_or_unfuse(launch: BlockLaunch, masks: Sequence[Tensor]) -> None:
     try:
         warm_up(launch, masks)
     except Exception as error:
@@ -215,7 +219,7 @@ def _warm_up_or_unfuse(launch: Launch, masks: Sequence[Tensor]) -> None:
 class LaunchedStep:
     """The `wavelet.tape.programs.launch.Graphs` of one call."""
 
-    def __init__(self, owner: Pass, step: Step, launch: Launch) -> None:
+    def __init__(self, owner: Pass, step: CapturedBlock, launch: BlockLaunch) -> None:
         self._pass, self._step = owner, step
         self._outputs = step.outputs(launch)
 
@@ -224,6 +228,6 @@ class LaunchedStep:
         outputs, self._outputs = self._outputs, []
         return outputs
 
-    def backward(self, launch: Launch, gradients: Sequence[Tensor | None]) -> Gradients | None:
+    def backward(self, launch: BlockLaunch, gradients: Sequence[Tensor | None]) -> Gradients | None:
         """Return the gradients of the trained operands, or None if the graph cannot give them."""
         return self._pass.backward(self._step, launch, gradients)

@@ -13,7 +13,7 @@ from wavelet._utils._torch.ambient import is_in_function
 from wavelet._utils._torch.autograd import is_in_backward
 from wavelet._utils._torch.modules import child_table
 from wavelet.tape.forward import ModelState
-from wavelet.tape.learning import layer_of
+from wavelet.tape.hints.learning import layer_of
 from wavelet.tape.programs.operands import LiveOperands
 from wavelet.tape.programs.recordings import Lanes
 from wavelet.tape.programs.tracing import Traces
@@ -41,6 +41,7 @@ PATIENCE = Patience()
 _MAX_COUNTED_SHAPES = 1024
 
 _NO_BLOCKS = "the model on the GPU has no repeated blocks"
+_NOT_ALLOWED = "a budget or an asynchronous rule rules out programs"
 _IN_FUNCTION = "a custom function or a backward calls the model on the GPU"
 
 
@@ -145,6 +146,8 @@ def stacks_of(model: ModelState) -> Stacks:
 
 def against_programs(model: ModelState, root: nn.Module) -> str:
     """Return why a forward on a GPU can have no programs."""
+    if not model.allows_programs:
+        return _NOT_ALLOWED
     # A reentrant checkpoint must draw the same dropout masks in its forward and in its backward.
     if is_in_function() or is_in_backward():
         return _IN_FUNCTION

@@ -14,11 +14,11 @@ from torch import Tensor
 from wavelet._utils._torch import dynamo
 from wavelet._utils._torch.cuda_graphs import copies_of, unowned
 from wavelet.devices.graphs import GraphPool
-from wavelet.tape import audit
-from wavelet.tape.programs.launch import Gradients, Launch
+from wavelet.tape.auditing import audit
+from wavelet.tape.programs.launch import Gradients, BlockLaunch
 
 
-def signature_of(launch: Launch) -> Hashable:
+def signature_of(launch: BlockLaunch) -> Hashable:
     """Return all that a graph freezes of a call, beyond what Dynamo's guards have checked."""
     body = launch.body
     if launch.bucket is None:
@@ -30,10 +30,10 @@ def signature_of(launch: Launch) -> Hashable:
     return body, body.is_fused, body.used_outputs, launch.recomputes, forms, addresses, tuple(written)
 
 
-class Step:
+class CapturedBlock:
     """Captures a call's forward. Its activations stay allocated until `capture_backward`."""
 
-    def __init__(self, pool: GraphPool, launch: Launch, masks: Sequence[Tensor]) -> None:
+    def __init__(self, pool: GraphPool, launch: BlockLaunch, masks: Sequence[Tensor]) -> None:
         self.signature = signature_of(launch)
         self._function, self.used_outputs = launch.body.function, launch.body.used_outputs
         self._ambient, self._constants = launch.ambient, launch.constants
@@ -79,18 +79,18 @@ class Step:
         """Let go of the pool. A node may still hold this step, but does not launch it."""
         self._forward = self._backward = self._activations = None
 
-    def forward(self, launch: Launch, masks: Sequence[Tensor]) -> None:
+    def forward(self, launch: BlockLaunch, masks: Sequence[Tensor]) -> None:
         """Launch the forward."""
         _fill(self._buffers, launch, masks)
         self._forward.replay()
 
-    def outputs(self, launch: Launch) -> list[Tensor]:
+    def outputs(self, launch: BlockLaunch) -> list[Tensor]:
         """Return the results of the forward that has just been launched."""
         if launch.bucket is None:
             return [output.clone() for output in self._outputs]
         return [output[: launch.bucket.count].clone() for output in self._outputs]
 
-    def backward(self, launch: Launch, gradients: Sequence[Tensor | None]) -> Gradients:
+    def backward(self, launch: BlockLaunch, gradients: Sequence[Tensor | None]) -> Gradients:
         """Launch the backward, and return copies of its results."""
         bucket = launch.bucket
         for buffer, place in zip(self._upstream, self.used_outputs, strict=True):
@@ -120,14 +120,16 @@ class Step:
         return results + [None if gradient is None else next(copies) for gradient in of_weights]
 
 
-def warm_up(launch: Launch, masks: Sequence[Tensor]) -> None:
+def warm_up(launch: BlockLaunch, masks: Sequence[Tensor]) -> None:
     """Run a call once without effects. Compiling, and a library's first call with a shape, cannot be captured.
 
     Raises:
         AuditError: Inductor's code has other results than torch's.
     """
     body, is_packed = launch.body, launch.bucket is not None
-    weights = [weight.clone() if place in body.written else _leaf(weight) for place, weight in enumerate(launch.weights)]
+    weights = [
+        weight.clone() if place in body.written else _leaf(weight) for place, weight in enumerate(launch.weights)
+    ]
     buffers = [_buffer_like(_form(launch, tensor), launch.device) for tensor in (*launch.inputs, *masks)]
     buffers += map(torch.empty_like, launch.bounds)
     _fill(buffers, launch, masks)
@@ -175,7 +177,7 @@ def _leaf(weight: Tensor) -> Tensor:
     return unowned(weight).requires_grad_(weight.requires_grad)
 
 
-def _form(launch: Launch, tensor: Tensor) -> Tensor:
+def _form(launch: BlockLaunch, tensor: Tensor) -> Tensor:
     """Return a tensor without values that looks like the buffer of an input."""
     if launch.bucket is None:
         form = torch.empty_like(tensor, device="meta")
@@ -188,7 +190,7 @@ def _buffer_like(form: Tensor, device: torch.device) -> Tensor:
     return torch.empty_like(form, device=device, requires_grad=form.requires_grad)
 
 
-def _fill(buffers: Sequence[Tensor], launch: Launch, masks: Sequence[Tensor]) -> None:
+def _fill(buffers: Sequence[Tensor], launch: BlockLaunch, masks: Sequence[Tensor]) -> None:
     """Copy a call's arguments into buffers. Spare rows repeat a real one, so that all their results are finite."""
     by_row = () if launch.bucket is None else (*launch.inputs, *masks)
     with torch.no_grad():

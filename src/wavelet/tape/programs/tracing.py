@@ -16,11 +16,11 @@ from torch import Tensor, fx, nn
 
 from wavelet._utils._torch import dynamo
 from wavelet._utils._torch.modules import is_cache
-from wavelet.tape.arguments import mapped_tensors
+from wavelet.tape.lazy.strides import CONTIGUOUS
+from wavelet.tape.lazy.substitute import Substitute
+from wavelet.tape.lazy.tensor import LazyTensor
+from wavelet.tape.operators.arguments import map_arguments
 from wavelet.tape.programs.program import NoProgramError, Program
-from wavelet.tape.strides import CONTIGUOUS
-from wavelet.tape.substitute import Substitute
-from wavelet.tape.tensor import LazyTensor
 
 Execute = Callable[[Program, list[Tensor], list[Tensor]], Sequence[Tensor]]
 """Takes a program, its inputs, which may be lazy, and its weights. It returns the outputs."""
@@ -112,8 +112,8 @@ class Traces:
         stand_ins: dict[int, Tensor] = {}
         _running.execute, _running.lazies = execute, {}
         try:
-            result = self._guarded.run(*mapped_tensors(call, partial(_stand_in, stand_ins), Substitute))
-            result = mapped_tensors(result, lambda tensor: _running.lazies.get(id(tensor), tensor), Tensor)
+            result = self._guarded.run(*map_arguments(call, partial(_stand_in, stand_ins), Substitute))
+            result = map_arguments(result, lambda tensor: _running.lazies.get(id(tensor), tensor), Tensor)
             watched = [(weakref.ref(dense), _running.lazies[id(dense)]) for dense in stand_ins.values()]
         finally:
             _running.execute, _running.lazies = None, {}
@@ -133,7 +133,7 @@ class Traces:
         self._num_left -= 1
         self._guarded = self._guarded or dynamo.GuardedForward()
         probes: dict[int, Tensor] = {}
-        call = mapped_tensors(call, partial(_probe, probes), Tensor)
+        call = map_arguments(call, partial(_probe, probes), Tensor)
         _mark_batch_sizes(list(probes.values()))
         causes: list[str] = []
         input_ids = [id(probe) for probe in probes.values()]

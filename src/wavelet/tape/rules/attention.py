@@ -13,17 +13,17 @@ from wavelet.devices.attention.native import native_attention
 from wavelet.devices.attention.packed import RANDOM_NUMBERS, attend, can_use_flash, dtype_of_attention
 from wavelet.devices.attention.problem import PackedRows
 from wavelet.devices.graphs import RandomPosition
-from wavelet.tape.call import OperatorCall
 from wavelet.tape.forward import here
 from wavelet.tape.kernels.attention import AttentionPlan
 from wavelet.tape.kernels.packed_attention import attend_densely, is_self_attention, layout_of_rows, may_pack_attention
-from wavelet.tape.known_values import known_values
-from wavelet.tape.parts import Marked, Packed, packed_along, with_dims
-from wavelet.tape.rows import LazyRows
-from wavelet.tape.rulebook import rule
+from wavelet.tape.lazy.parts import Marked, Packed, packed_along, with_dims
+from wavelet.tape.lazy.rows import LazyRows
+from wavelet.tape.lazy.tensor import LazyTensor
+from wavelet.tape.lazy.tokens import RealTokens, token_dims
+from wavelet.tape.operators.call import OperatorCall
+from wavelet.tape.operators.known_values import known_values
+from wavelet.tape.operators.rulebook import rule
 from wavelet.tape.rules.operands import HIDDEN, DenseOperands, either, packed_part
-from wavelet.tape.tensor import LazyTensor
-from wavelet.tape.tokens import RealTokens, token_dims
 
 
 @rule("scaled_dot_product_attention")

@@ -9,14 +9,14 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from wavelet.devices.dropout import Mask
-from wavelet.tape.call import OperatorCall
 from wavelet.tape.kernels.dropout import takes_dropout
-from wavelet.tape.parts import KnownPart, Marked, Packed
-from wavelet.tape.rows import LazyRows
-from wavelet.tape.rulebook import rule
-from wavelet.tape.strides import CONTIGUOUS, Strides, laid_out, without_gaps
-from wavelet.tape.substitute import replaced
-from wavelet.tape.tensor import LazyTensor
+from wavelet.tape.lazy.parts import KnownPart, Marked, Packed
+from wavelet.tape.lazy.rows import LazyRows
+from wavelet.tape.lazy.strides import CONTIGUOUS, Strides, laid_out, without_gaps
+from wavelet.tape.lazy.substitute import replaced
+from wavelet.tape.lazy.tensor import LazyTensor
+from wavelet.tape.operators.call import OperatorCall
+from wavelet.tape.operators.rulebook import rule
 
 
 class StepRole(enum.Enum):

@@ -9,10 +9,12 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from wavelet.tape.call import OperatorCall, geometry_of
-from wavelet.tape.held import distinct_part
-from wavelet.tape.parts import FinalZeros, Marked, Packed, any_by_token, with_dims
-from wavelet.tape.rulebook import OUT_OF_PLACE, named, rule
+from wavelet.tape.lazy.parts import FinalZeros, Marked, Packed, any_by_token, with_dims
+from wavelet.tape.lazy.strides import CONTIGUOUS, Strides, has_usual_order, is_expanded, remembered, without_gaps
+from wavelet.tape.lazy.tensor import LazyTensor
+from wavelet.tape.operators.call import OperatorCall, geometry_of
+from wavelet.tape.operators.rulebook import OUT_OF_PLACE, named, rule
+from wavelet.tape.recording.held import distinct_part
 from wavelet.tape.rules.operands import (
     HIDDEN,
     DenseOperands,
@@ -24,8 +26,6 @@ from wavelet.tape.rules.operands import (
     rely_on_zeros,
     zeros_of,
 )
-from wavelet.tape.strides import CONTIGUOUS, Strides, has_usual_order, is_expanded, remembered, without_gaps
-from wavelet.tape.tensor import LazyTensor
 
 _MASKING = "mul multiply and logical_and or logical_or masked_fill where"
 _TAME = f"""{_MASKING} add sub rsub neg abs clamp clip clamp_min clamp_max maximum minimum max min relu sign eq ne

@@ -5,16 +5,16 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from wavelet.tape.call import OperatorCall
-from wavelet.tape.parts import KnownPart, Marked, Packed
-from wavelet.tape.rows import SelectedRows
-from wavelet.tape.rulebook import OUT_OF_PLACE, rule
+from wavelet.tape.lazy.parts import KnownPart, Marked, Packed
+from wavelet.tape.lazy.rows import SelectedRows
+from wavelet.tape.lazy.strides import CONTIGUOUS
+from wavelet.tape.lazy.tensor import LazyTensor
+from wavelet.tape.lazy.tokens import RealTokens, placed, token_dims
+from wavelet.tape.operators.call import OperatorCall
+from wavelet.tape.operators.rulebook import OUT_OF_PLACE, rule
 from wavelet.tape.rules.conversions import StepRole
 from wavelet.tape.rules.operands import DenseOperands, as_rows, has_final_zeros, leading_part, packed_part
 from wavelet.tape.rules.views import geometry_of_view, may_return_view
-from wavelet.tape.strides import CONTIGUOUS
-from wavelet.tape.tensor import LazyTensor
-from wavelet.tape.tokens import RealTokens, placed, token_dims
 
 _ALL = slice(None)
 

@@ -6,12 +6,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from wavelet.tape.call import OperatorCall
-from wavelet.tape.parts import Packed
-from wavelet.tape.rulebook import rule
+from wavelet.tape.lazy.parts import Packed
+from wavelet.tape.lazy.strides import CONTIGUOUS, Strides, strides_of
+from wavelet.tape.lazy.tensor import LazyTensor
+from wavelet.tape.operators.call import OperatorCall
+from wavelet.tape.operators.rulebook import rule
 from wavelet.tape.rules.operands import as_rows, leading_part, packed_part
-from wavelet.tape.strides import CONTIGUOUS, Strides, strides_of
-from wavelet.tape.tensor import LazyTensor
 
 
 @rule("cat concat concatenate")

@@ -9,20 +9,20 @@ from torch.nn import functional as F
 
 from wavelet._utils._torch.ambient import is_in_function
 from wavelet._utils._torch.interception import saved_tensor_hooks
-from wavelet.tape import aging
-from wavelet.tape.call import OperatorCall
 from wavelet.tape.forward import ForwardPass, handles, here
+from wavelet.tape.hints.learning import layer_of
 from wavelet.tape.kernels.products import multiply, multiply_rows
-from wavelet.tape.layer_count import LayerCount
-from wavelet.tape.learning import layer_of
-from wavelet.tape.parts import Packed
-from wavelet.tape.rows import LazyRows
-from wavelet.tape.rulebook import RULES, Rule, rule
+from wavelet.tape.lazy.parts import Packed
+from wavelet.tape.lazy.rows import LazyRows
+from wavelet.tape.lazy.strides import CONTIGUOUS
+from wavelet.tape.lazy.tensor import LazyTensor
+from wavelet.tape.lazy.tokens import RealTokens, token_dims
+from wavelet.tape.operators.call import OperatorCall
+from wavelet.tape.operators.rulebook import RULES, Rule, rule
+from wavelet.tape.recording import aging
+from wavelet.tape.recording.layer_count import LayerCount
+from wavelet.tape.recording.tape import Tape
 from wavelet.tape.rules.operands import by_token
-from wavelet.tape.strides import CONTIGUOUS
-from wavelet.tape.tape import Tape
-from wavelet.tape.tensor import LazyTensor
-from wavelet.tape.tokens import RealTokens, token_dims
 
 
 class LinearStep:

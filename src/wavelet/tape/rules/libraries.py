@@ -7,15 +7,15 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from wavelet.tape.call import OperatorCall
-from wavelet.tape.layer_count import LayerCount
-from wavelet.tape.learning import layer_of
-from wavelet.tape.parts import Packed
-from wavelet.tape.rows import LazyRows
-from wavelet.tape.rulebook import library_rule
+from wavelet.tape.hints.learning import layer_of
+from wavelet.tape.lazy.parts import Packed
+from wavelet.tape.lazy.rows import LazyRows
+from wavelet.tape.lazy.strides import CONTIGUOUS
+from wavelet.tape.operators.call import OperatorCall
+from wavelet.tape.operators.rulebook import library_rule
+from wavelet.tape.recording.layer_count import LayerCount
 from wavelet.tape.rules.layers import input_of_layer
 from wavelet.tape.rules.operands import as_rows, packed_part
-from wavelet.tape.strides import CONTIGUOUS
 
 _WEIGHT_ONLY = frozenset({"Int8Tensor", "NF4Tensor"})
 """The weights of torchao that `torchao_linear` is tested with."""

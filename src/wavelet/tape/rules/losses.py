@@ -8,17 +8,17 @@ from torch.nn import functional as F
 
 from wavelet._utils._torch.ambient import Ambient
 from wavelet._utils._torch.interception import saved_tensor_hooks
-from wavelet.tape.call import OperatorCall
-from wavelet.tape.held import HeldTensor
 from wavelet.tape.kernels.cross_entropy import MIN_CLASSES, label_log_probabilities
-from wavelet.tape.parts import Packed, packed_along
-from wavelet.tape.rows import LazyRows, SelectedRows
-from wavelet.tape.rulebook import rule
+from wavelet.tape.lazy.parts import Packed, packed_along
+from wavelet.tape.lazy.rows import LazyRows, SelectedRows
+from wavelet.tape.lazy.strides import CONTIGUOUS
+from wavelet.tape.lazy.tensor import LazyTensor
+from wavelet.tape.lazy.tokens import token_dims
+from wavelet.tape.operators.call import OperatorCall
+from wavelet.tape.operators.rulebook import rule
+from wavelet.tape.recording.held import HeldTensor
 from wavelet.tape.rules.conversions import StepRole
 from wavelet.tape.rules.layers import LinearStep
-from wavelet.tape.strides import CONTIGUOUS
-from wavelet.tape.tensor import LazyTensor
-from wavelet.tape.tokens import token_dims
 
 
 @rule("", F.cross_entropy, F.nll_loss)
@@ -49,7 +49,9 @@ def cross_entropy(call: OperatorCall, input: LazyTensor, target: Tensor, **optio
         losses = func(scores.reshape(len(labels), num_classes), labels, **options)
     if options["reduction"] != "none":
         return losses
-    return losses.new_zeros(target.shape).masked_scatter(part.tokens.beside_rows(is_labelled).view(target.shape), losses)
+    return losses.new_zeros(target.shape).masked_scatter(
+        part.tokens.beside_rows(is_labelled).view(target.shape), losses
+    )
 
 
 def _for_each_token(call: OperatorCall, part: Packed, targets: Tensor) -> Packed:

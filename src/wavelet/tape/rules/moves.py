@@ -7,17 +7,17 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from wavelet.tape.call import OperatorCall
-from wavelet.tape.held import distinct_part
-from wavelet.tape.parts import Marked
-from wavelet.tape.rulebook import rule
+from wavelet.tape.lazy.parts import Marked
+from wavelet.tape.lazy.strides import CONTIGUOUS
+from wavelet.tape.lazy.tensor import LazyTensor
+from wavelet.tape.operators.call import OperatorCall
+from wavelet.tape.operators.rulebook import rule
+from wavelet.tape.recording.held import distinct_part
+from wavelet.tape.recording.tape import as_results
 from wavelet.tape.rules.indexing import is_basic
 from wavelet.tape.rules.joining import joined_strides
 from wavelet.tape.rules.operands import DenseOperands
 from wavelet.tape.rules.views import PERMUTING, RESHAPING, SPLITTING, geometry_of_view, may_return_view
-from wavelet.tape.strides import CONTIGUOUS
-from wavelet.tape.tape import as_results
-from wavelet.tape.tensor import LazyTensor
 
 _RESHAPING = frozenset(RESHAPING.split())
 

@@ -8,14 +8,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from wavelet.tape.call import OperatorCall
 from wavelet.tape.forward import here
-from wavelet.tape.parts import FinalZeros, Marked, Packed, packed_along, with_dims
-from wavelet.tape.rows import LazyRows
-from wavelet.tape.strides import laid_out, without_gaps
-from wavelet.tape.substitute import replaced
-from wavelet.tape.tensor import LazyTensor
-from wavelet.tape.tokens import token_dims
+from wavelet.tape.lazy.parts import FinalZeros, Marked, Packed, packed_along, with_dims
+from wavelet.tape.lazy.rows import LazyRows
+from wavelet.tape.lazy.strides import laid_out, without_gaps
+from wavelet.tape.lazy.substitute import replaced
+from wavelet.tape.lazy.tensor import LazyTensor
+from wavelet.tape.lazy.tokens import token_dims
+from wavelet.tape.operators.call import OperatorCall
 
 HIDDEN = -1e30
 """A softmax gives no weight to a score to which so much was added, whatever finite value the padding has."""

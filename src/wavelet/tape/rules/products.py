@@ -9,11 +9,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from wavelet.tape.call import OperatorCall
-from wavelet.tape.parts import Marked
-from wavelet.tape.rulebook import rule
+from wavelet.tape.lazy.parts import Marked
+from wavelet.tape.lazy.strides import CONTIGUOUS, is_dense, strides_of
+from wavelet.tape.operators.call import OperatorCall
+from wavelet.tape.operators.rulebook import rule
 from wavelet.tape.rules.operands import DenseOperands, either, has_final_zeros, rely_on_zeros, zeros_of
-from wavelet.tape.strides import CONTIGUOUS, is_dense, strides_of
 
 
 @rule("matmul bmm mm")

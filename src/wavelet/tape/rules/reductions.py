@@ -9,13 +9,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from wavelet.tape.call import OperatorCall
-from wavelet.tape.parts import FinalZeros, Marked, Packed
-from wavelet.tape.rows import LazyRows
-from wavelet.tape.rulebook import rule
+from wavelet.tape.lazy.parts import FinalZeros, Marked, Packed
+from wavelet.tape.lazy.rows import LazyRows
+from wavelet.tape.lazy.strides import CONTIGUOUS, Strides
+from wavelet.tape.lazy.tensor import LazyTensor
+from wavelet.tape.operators.call import OperatorCall
+from wavelet.tape.operators.rulebook import rule
 from wavelet.tape.rules.operands import DenseOperands, by_token
-from wavelet.tape.strides import CONTIGUOUS, Strides
-from wavelet.tape.tensor import LazyTensor
 
 _VISIBLE = -1e20
 """A softmax prefers a score above this to every hidden one, by more than float64 can express."""

@@ -11,15 +11,15 @@ import torch
 from torch import Tensor
 
 from wavelet._utils._torch.tensors import base_of
-from wavelet.tape.call import OperatorCall
-from wavelet.tape.parts import Marked, Packed
-from wavelet.tape.rows import LazyRows
-from wavelet.tape.rulebook import Rule, rule
+from wavelet.tape.lazy.parts import Marked, Packed
+from wavelet.tape.lazy.rows import LazyRows
+from wavelet.tape.lazy.strides import CONTIGUOUS, Strides, on_meta_device, remembered, strides_of
+from wavelet.tape.lazy.tensor import LazyTensor
+from wavelet.tape.lazy.tokens import Dims, token_dims
+from wavelet.tape.operators.call import OperatorCall
+from wavelet.tape.operators.rulebook import Rule, rule
 from wavelet.tape.rules.conversions import StepRole, mapped
 from wavelet.tape.rules.operands import packed_part
-from wavelet.tape.strides import CONTIGUOUS, Strides, on_meta_device, remembered, strides_of
-from wavelet.tape.tensor import LazyTensor
-from wavelet.tape.tokens import Dims, token_dims
 
 RESHAPING = "view reshape flatten unflatten unsqueeze squeeze ravel"
 PERMUTING = "transpose permute movedim moveaxis swapaxes t", Tensor.T.__get__, Tensor.mT.__get__  # type: ignore[attr-defined]

@@ -24,14 +24,15 @@ from wavelet.engine.autotune import copies
 from wavelet.jobs import Job
 from wavelet.microbatches.independence import TOLERANCE_IN_16_BITS, TOLERANCE_ON_GPU
 from wavelet.model.loss import split_result
-from wavelet.tape.scopes import ModelScope, leave_alone
+from wavelet.tape.entry.scopes import ModelScope, leave_alone
+from wavelet.tape.programs.stacks import as_long_run
 from wavelet.testing import as_large_model
 from wavelet.tools.bench.turns import Spread, speedups, take_turns
 from wavelet.tools.report.meters import added_bytes, most_reserved, seconds_of
 from wavelet.waves.memory.plan import BudgetError
 
 PLAIN, DEFAULT, ALWAYS, BUDGET = "plain loop", "default", "always skipping", "half the memory"
-OVERLAPPED, PAPERS_RULE = "overlapped accumulation", "the paper's rule"
+PROGRAMS, OVERLAPPED, PAPERS_RULE = "programs", "overlapped accumulation", "the paper's rule"
 _NUM_OVERLAPPED = 4
 """The batches whose mean gradient is compared under tick-tock. An engine's first two batches do not overlap."""
 _PRECISIONS = {None: "float32", torch.bfloat16: "bf16", torch.float16: "fp16"}
@@ -119,6 +120,14 @@ class _Way:
             self.backward(batch)
 
 
+class _WithPrograms(_Way):
+    """Programs and their CUDA graphs from the first batch on, which a real run begins later."""
+
+    def backward(self, batch: Any) -> None:
+        with as_long_run():
+            super().backward(batch)
+
+
 class _Overlapping(_Way):
     """Overlapped accumulation, whose batches belong to one update."""
 
@@ -203,6 +212,7 @@ def _ways(
         ways = {PLAIN: _Way(job, dtype), DEFAULT: _Way(job, dtype, engine())}
         if ways[PLAIN].device.type == "cuda":  # where the default does not skip
             ways[ALWAYS] = _Way(job, dtype, engine(skip=True), lifts=True)
+            ways[PROGRAMS] = _WithPrograms(job, dtype, engine(skip=True), lifts=True)
             automatic = _Way(job, dtype, engine(budget="auto"))
             automatic.backward(batches[0])
             assert automatic.engine is not None

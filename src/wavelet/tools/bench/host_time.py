@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from wavelet._utils._torch.tensors import EagerDispatchMode
 from wavelet.engine import Wavelet
-from wavelet.tape.mode import inside
+from wavelet.tape.entry.mode import inside
 from wavelet.testing import as_large_model
 from wavelet.tools.bench.turns import Spread, speedups, take_turns
 from wavelet.tools.report.meters import seconds_of

@@ -31,7 +31,7 @@ from wavelet.microbatches.noise import ConstantNoise
 from wavelet.microbatches.rehearsal import DroppedActivations, Rehearsal
 from wavelet.microbatches.weighting import SUM
 from wavelet.model.outputs import is_same_output
-from wavelet.tape.mode import inside
+from wavelet.tape.entry.mode import inside
 
 TWO_DO_NOT_FIT = "two of its samples do not fit"
 _COUPLED = "its outputs or its gradient depend on the other samples"

@@ -31,8 +31,8 @@ from wavelet.engine.runner.inside.checking import CallFinding
 from wavelet.microbatches.independence import project_rows
 from wavelet.model.graph import Graph
 from wavelet.model.snapshot import Snapshot
+from wavelet.tape.entry.mode import inside
 from wavelet.tape.forward import here
-from wavelet.tape.mode import inside
 from wavelet.waves.executor import Executor, Forwarded, Work
 from wavelet.waves.progress_events import Watcher
 from wavelet.waves.schedules import Schedule

@@ -13,10 +13,11 @@ from torch.nn import functional as F
 
 from wavelet._utils._torch.ambient import Ambient, never_compiled
 from wavelet.tape.forward import ForwardPass
-from wavelet.tape.held import SMALL, HeldTensor, hold_shared, refuse_gradient_after_unseen_write
-from wavelet.tape.layer_count import LayerCount
-from wavelet.tape.parts import KnownPart
-from wavelet.tape.rows import LOCK
+from wavelet.tape.lazy.parts import KnownPart
+from wavelet.tape.lazy.rows import LOCK
+from wavelet.tape.operators.arguments import map_arguments
+from wavelet.tape.recording.held import SMALL, HeldTensor, hold_shared, refuse_gradient_after_unseen_write
+from wavelet.tape.recording.layer_count import LayerCount
 from wavelet.tape.savings import ReplayCause
 
 
@@ -45,6 +46,10 @@ class Cell:
             self.value = value  # first, since another thread may use the part until it sees this
             owner.part = part.after_replay()
         self.value = value
+
+
+RECORDED = Cell, HeldTensor
+"""What stands for a tensor among the arguments of an entry."""
 
 
 class TapeEntry(NamedTuple):
@@ -139,16 +144,6 @@ class Tape:
             self.weight = held
 
 
-def thawed(value: Any, thaw: Callable[[Any], Any]) -> Any:
-    """Return recorded arguments with ``thaw(item)`` in the place of each `Cell` and `HeldTensor`."""
-    kind = type(value)
-    if kind is Cell or kind is HeldTensor:
-        return thaw(value)
-    if kind is tuple or kind is list:
-        return kind([thawed(item, thaw) for item in value])
-    return {name: thawed(item, thaw) for name, item in value.items()} if kind is dict else value
-
-
 def as_results(result: Any) -> Sequence[Any]:
     """Return the results of an operator that has one or several."""
     return result if isinstance(result, (tuple, list)) else (result,)
@@ -166,7 +161,7 @@ def _run(entry: TapeEntry) -> None:
         return tensor
 
     with entry.ambient.restored():
-        args, kwargs = thawed((entry.args, entry.kwargs), thaw)
+        args, kwargs = map_arguments((entry.args, entry.kwargs), thaw, RECORDED)
         result = entry.func(*args, **kwargs)
         results = as_results(args[0] if result is None else result)  # ``__setitem__`` returns nothing
         refuse_gradient_after_unseen_write(results, changed, is_linear=entry.func is F.linear)

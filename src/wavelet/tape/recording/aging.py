@@ -8,7 +8,7 @@ from weakref import WeakKeyDictionary
 
 from wavelet._utils._torch.copy_on_write import address_of
 from wavelet.tape.forward import ForwardPass, ModelState
-from wavelet.tape.tape import Tape
+from wavelet.tape.recording.tape import Tape
 
 _MAX_FORWARDS = 8
 """The earlier forwards whose tapes may live at once. A loss may join the outputs of a few."""

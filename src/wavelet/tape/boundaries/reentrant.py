@@ -13,14 +13,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from wavelet.tape.call import OperatorCall
-from wavelet.tape.checkpointing import CheckpointedBlock
-from wavelet.tape.mode import without_mode
-from wavelet.tape.parts import KnownPart, Marked, Packed
-from wavelet.tape.rows import LazyRows
-from wavelet.tape.substitute import Substitute
-from wavelet.tape.tape import Cell, as_results
-from wavelet.tape.tensor import LazyTensor
+from wavelet.tape.boundaries.checkpointing import CheckpointedBlock
+from wavelet.tape.entry.mode import without_mode
+from wavelet.tape.lazy.parts import KnownPart, Marked, Packed
+from wavelet.tape.lazy.rows import LazyRows
+from wavelet.tape.lazy.substitute import Substitute
+from wavelet.tape.lazy.tensor import LazyTensor
+from wavelet.tape.operators.call import OperatorCall
+from wavelet.tape.recording.tape import Cell, as_results
 
 
 def checkpoint_reentrant(apply: Callable[..., Any], function: Any, preserves_rng: bool, *args: Any) -> Any:

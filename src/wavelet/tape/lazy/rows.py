@@ -13,7 +13,7 @@ from torch import Tensor
 
 from wavelet._utils._torch.ambient import Ambient
 from wavelet._utils._torch.interception import saved_tensor_hooks
-from wavelet.tape.held import HeldTensor, refuse_gradient_after_unseen_write
+from wavelet.tape.recording.held import HeldTensor, refuse_gradient_after_unseen_write
 
 LOCK = threading.RLock()
 """Held while late work runs, so that threads which read the same tensor compute it once."""

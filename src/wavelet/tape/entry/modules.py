@@ -15,24 +15,24 @@ from wavelet._utils._torch.ambient import dynamo_callback, has_usual_dispatch, n
 from wavelet._utils._torch.interception import saved_tensor_hooks
 from wavelet._utils._torch.modules import child_table, has_any_hooks, is_cache, parameter_table
 from wavelet.batch import cost
-from wavelet.tape import aging
-from wavelet.tape.call import OperatorCall
-from wavelet.tape.dispatch import run_lazily
+from wavelet.tape.entry.mode import inside, without_mode
+from wavelet.tape.entry.scopes import Claim, scope_of
 from wavelet.tape.forward import ForwardPass, ModelState, here
+from wavelet.tape.hints.learning import layer_of
+from wavelet.tape.hints.padding import CallFrame, named_tensors
 from wavelet.tape.images.gate import are_large_images
-from wavelet.tape.learning import layer_of
-from wavelet.tape.mode import inside, without_mode
-from wavelet.tape.padding import CallFrame, named_tensors
-from wavelet.tape.parts import Packed
+from wavelet.tape.lazy.parts import Packed
+from wavelet.tape.lazy.rows import LazyRows
+from wavelet.tape.lazy.strides import CONTIGUOUS
+from wavelet.tape.lazy.substitute import unwrapped
+from wavelet.tape.lazy.tensor import LazyTensor
+from wavelet.tape.operators.call import OperatorCall
+from wavelet.tape.operators.dispatch import run_lazily
+from wavelet.tape.operators.rulebook import library_rule
 from wavelet.tape.programs.blocks import BlockCalls
 from wavelet.tape.programs.stacks import against_programs, may_have_attention_dropout, stacks_of
-from wavelet.tape.rows import LazyRows
-from wavelet.tape.rulebook import library_rule
+from wavelet.tape.recording import aging
 from wavelet.tape.rules.operands import as_rows, leading_part
-from wavelet.tape.scopes import Claim, scope_of
-from wavelet.tape.strides import CONTIGUOUS
-from wavelet.tape.substitute import unwrapped
-from wavelet.tape.tensor import LazyTensor
 
 MARK = "_wavelet"
 """The attribute that each module of an optimized model has. Its ``state`` is the model's `ModelState`."""
@@ -49,6 +49,7 @@ _WRITTEN_OUT_GELUS = frozenset({"NewGELUActivation", "FastGELUActivation", "Accu
 
 _TOO_SMALL = "the model and the batch are too small to gain"
 _NOT_ON_CPU = "the model is not on the CPU"
+_NOT_ASKED = f"{_NOT_ON_CPU}, and a GPU needs skip=True or wavelet run --skip"
 _OBSERVED = "a mode, a transform or a tracer watches the operators"
 _GENERATES = "generation has many small forwards, which would lose time"
 _TURNED_OFF = "skipping is turned off"
@@ -124,7 +125,7 @@ def _obstacle(module: nn.Module, model: ModelState, large: list[Tensor], *, has_
     if not large:
         return _TOO_SMALL
     if not model.switches.skip and not any(tensor.is_cpu for tensor in large):  # the kernels are for the CPU
-        return _NOT_ON_CPU
+        return _NOT_ASKED if model.switches.skip is None and large[0].is_cuda else _NOT_ON_CPU
     if has_cache and not module.training:
         return _GENERATES
     return "" if has_usual_dispatch() else _OBSERVED
@@ -133,7 +134,7 @@ def _obstacle(module: nn.Module, model: ModelState, large: list[Tensor], *, has_
 def _gains_from_rules_on_gpu(model: ModelState, large: list[Tensor]) -> bool:
     """Whether a GPU's layers should pack one by one where they have no program, which triples the host's work."""
     work = 2 * max(map(_num_tokens, large)) * model.mean_weight_size
-    return bool(model.switches.skip) and work >= _MIN_LAYER_WORK_ON_GPU * cost.MIN_WORK
+    return bool(model.switches.skip) and (not model.allows_programs or work >= _MIN_LAYER_WORK_ON_GPU * cost.MIN_WORK)
 
 
 def _against_packing(model: ModelState, *, shows_all_tokens: bool) -> str:

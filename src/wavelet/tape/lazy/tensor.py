@@ -1,4 +1,4 @@
-"""The state of a lazy tensor. `wavelet.tape.dispatch` gives it its operators."""
+"""The state of a lazy tensor. `wavelet.tape.operators.dispatch` gives it its operators."""
 
 import weakref
 from typing import Any
@@ -8,10 +8,10 @@ from torch import Tensor
 
 from wavelet._utils._torch.tensors import version_of, wrapper_of
 from wavelet.tape.forward import here
-from wavelet.tape.parts import KnownPart
-from wavelet.tape.strides import copy_with_strides
-from wavelet.tape.substitute import Substitute
-from wavelet.tape.tape import Cell, Tape
+from wavelet.tape.lazy.parts import KnownPart
+from wavelet.tape.lazy.strides import copy_with_strides
+from wavelet.tape.lazy.substitute import Substitute
+from wavelet.tape.recording.tape import Cell, Tape
 
 
 class Aliases:

@@ -18,16 +18,16 @@ from torch import Tensor
 from wavelet._utils._torch.ambient import dynamo_callback, has_usual_dispatch, is_in_function, never_compiled
 from wavelet._utils._torch.dropped_arguments import with_dropped_arguments
 from wavelet.tape import rules  # noqa: F401  (it fills the tables)
-from wavelet.tape.call import OperatorCall
 from wavelet.tape.forward import here, run_on_ordinary
-from wavelet.tape.gradients import GRADIENT_ACCESS
-from wavelet.tape.known_values import NOT_RUN, run_on_known_values
-from wavelet.tape.parts import KnownPart, Marked, Packed
-from wavelet.tape.rulebook import COMPOSITES, LIBRARY_RULES, OUT_OF_PLACE, RULES, Rule, library_name
-from wavelet.tape.strides import is_expanded, strides_of
-from wavelet.tape.substitute import Substitute, replaced, substitutes_in, unwrapped
-from wavelet.tape.tape import Cell
-from wavelet.tape.tensor import LazyTensor
+from wavelet.tape.lazy.parts import KnownPart, Marked, Packed
+from wavelet.tape.lazy.strides import is_expanded, strides_of
+from wavelet.tape.lazy.substitute import Substitute, replaced, substitutes_in, unwrapped
+from wavelet.tape.lazy.tensor import LazyTensor
+from wavelet.tape.operators.call import OperatorCall
+from wavelet.tape.operators.gradients import GRADIENT_ACCESS
+from wavelet.tape.operators.known_values import NOT_RUN, run_on_known_values
+from wavelet.tape.operators.rulebook import COMPOSITES, LIBRARY_RULES, OUT_OF_PLACE, RULES, Rule, library_name
+from wavelet.tape.recording.tape import Cell
 
 _PROPERTIES = "device layout requires_grad is_leaf is_cpu is_cuda is_mps is_xpu is_meta is_nested is_sparse"
 _METADATA = frozenset(
@@ -86,7 +86,7 @@ def run_lazily(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any], operato
     """
     if here.block is not None:
         args, kwargs = replaced((args, kwargs), here.block.operand)
-    first = args[0] if args and type(args[0]) is LazyTensor else next(substitutes_in((args, kwargs)), None)
+    first = args[0] if args and type(args[0]) is LazyTensor else next(iter(substitutes_in((args, kwargs))), None)
     if type(first) is not LazyTensor or is_in_function() or not has_usual_dispatch():
         return _on_true_values(func, args, kwargs, operator)
     call = OperatorCall(func, args, kwargs, first.tape)
@@ -172,7 +172,7 @@ def _on_true_values(
         return value
 
     plain_args, plain_kwargs = replaced((args, kwargs), true_value)
-    if keeps_lazy and next(substitutes_in((plain_args, plain_kwargs)), None) is not None:
+    if keeps_lazy and substitutes_in((plain_args, plain_kwargs)):
         result = run_lazily(func, plain_args, plain_kwargs, operator)
     else:
         result = run_on_ordinary(func, plain_args, plain_kwargs)

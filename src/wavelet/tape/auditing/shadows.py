@@ -9,21 +9,22 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from wavelet.tape import audit
-from wavelet.tape.held import HeldTensor
-from wavelet.tape.parts import KnownPart, Marked
-from wavelet.tape.tape import Cell, TapeEntry, as_results, thawed
-from wavelet.tape.tensor import LazyTensor
+from wavelet.tape.auditing import audit
+from wavelet.tape.lazy.parts import KnownPart, Marked
+from wavelet.tape.lazy.tensor import LazyTensor
+from wavelet.tape.operators.arguments import find_arguments, map_arguments
+from wavelet.tape.recording.held import HeldTensor
+from wavelet.tape.recording.tape import RECORDED, Cell, TapeEntry, as_results
 
 
 def audit_entry(operator: Any, entry: TapeEntry, results: Sequence[Any]) -> None:
     """Compare all that is computed of an operator's results with torch's. Raises `AuditError` if they differ."""
-    operands: list[Cell | HeldTensor] = []
-    thawed((entry.args, entry.kwargs), operands.append)
-    if any(isinstance(operand, Cell) and operand.shadow is None for operand in operands):  # its forward had no audit
+    if any(
+        cell.shadow is None for cell in find_arguments((entry.args, entry.kwargs), Cell)
+    ):  # its forward had no audit
         return
     with torch.no_grad():
-        args, kwargs = thawed((entry.args, entry.kwargs), _shadow_of)
+        args, kwargs = map_arguments((entry.args, entry.kwargs), _shadow_of, RECORDED)
         wanted = entry.func(*args, **kwargs)
         for result, shadow in zip(results, as_results(args[0] if wanted is None else wanted), strict=True):
             if type(result) is LazyTensor:

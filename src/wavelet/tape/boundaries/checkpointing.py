@@ -13,13 +13,13 @@ from torch import Tensor
 
 from wavelet._utils._torch.ambient import Ambient
 from wavelet._utils._torch.boundaries import StartCheckpoint
+from wavelet.tape.entry.mode import inside, without_mode
 from wavelet.tape.errors import LazyTensorError
 from wavelet.tape.forward import ForwardPass, here
-from wavelet.tape.mode import inside, without_mode
-from wavelet.tape.parts import KnownPart, Packed
-from wavelet.tape.substitute import Substitute
-from wavelet.tape.tape import Cell, Tape, TapeEntry
-from wavelet.tape.tensor import LazyTensor
+from wavelet.tape.lazy.parts import KnownPart, Packed
+from wavelet.tape.lazy.substitute import Substitute
+from wavelet.tape.lazy.tensor import LazyTensor
+from wavelet.tape.recording.tape import Cell, Tape, TapeEntry
 
 _OUTSIDE = object()
 """The block of a twin. Like the tensor that it repeats, it was not made in the block that is running."""

@@ -12,12 +12,12 @@ from torch.overrides import TorchFunctionMode
 from wavelet._utils._torch.ambient import dynamo_callback, never_compiled, without_function_mode
 from wavelet._utils._torch.dropped_arguments import with_dropped_arguments
 from wavelet._utils._torch.lookups import AwaitsUpdate, finish_updates
-from wavelet.tape import dispatch  # noqa: F401  (it gives lazy tensors their operators)
 from wavelet.tape.forward import ForwardPass, here
 from wavelet.tape.images import dispatch as image_dispatch  # noqa: F401  (it does so for image tensors)
 from wavelet.tape.kernels import attention, dropout, packed_attention  # noqa: F401  (they register their handlers)
-from wavelet.tape.rulebook import COMPOSITES
-from wavelet.tape.substitute import Substitute
+from wavelet.tape.lazy.substitute import Substitute
+from wavelet.tape.operators import dispatch  # noqa: F401  (it gives lazy tensors their operators)
+from wavelet.tape.operators.rulebook import COMPOSITES
 
 
 class ForwardMode(TorchFunctionMode):

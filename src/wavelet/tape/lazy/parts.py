@@ -5,9 +5,9 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from wavelet.tape.rows import LazyRows, RowPiece, SelectedRows, keep_values
-from wavelet.tape.strides import Strides, remembered
-from wavelet.tape.tokens import Dims, RealTokens, placed
+from wavelet.tape.lazy.rows import LazyRows, RowPiece, SelectedRows, keep_values
+from wavelet.tape.lazy.strides import Strides, remembered
+from wavelet.tape.lazy.tokens import Dims, RealTokens, placed
 
 
 class FinalZeros:

@@ -20,7 +20,7 @@ from wavelet._utils.signatures import signature_of
 from wavelet.batch import cost
 from wavelet.devices.products.row_counts import FINE
 from wavelet.tape.forward import ModelState
-from wavelet.tape.tokens import RealTokens
+from wavelet.tape.lazy.tokens import RealTokens
 
 Grid = tuple[int, ...]
 _MAX_DEPTH, _MAX_ITEMS = 3, 32
@@ -165,7 +165,7 @@ class _Evidence(enum.IntEnum):
 
 
 def _is_read_on_host(name: str, tensor: Tensor) -> bool:
-    """Whether a GPU's tensor has an entry for each token that may be examined. A mask of scores is too large to copy."""
+    """Whether a GPU's tensor has an entry for each token that may be examined. A mask of scores is too large."""
     if type(tensor) is not Tensor or not tensor.is_cuda or tensor.layout is not torch.strided or tensor.is_nested:
         return False
     if tensor.dim() != 2:

@@ -6,10 +6,10 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from wavelet.devices.allocator import MemoryReuse, install_from_environment
 from wavelet.model.compiling import has_compiled_parts
+from wavelet.tape.entry.scopes import Claim
 from wavelet.tape.forward import ModelState, Switches
 from wavelet.tape.optimize import keep_patched, new_state
 from wavelet.tape.savings import Savings
-from wavelet.tape.scopes import Claim
 
 _COMPILED = "the model is compiled"
 
@@ -20,8 +20,8 @@ class Adopter:
     Torch stays patched while it lives. The pool allocator is used from its first model with weights on the CPU on.
     """
 
-    def __init__(self, switches: Switches) -> None:
-        self._switches = switches
+    def __init__(self, switches: Switches, *, allows_programs: bool = True) -> None:
+        self._switches, self._allows_programs = switches, allows_programs
         self._adopted = WeakIdKeyDictionary()  # each module's state and obstacle, or None if it has no weights
         self._reuse = MemoryReuse()
         keep_patched(self)
@@ -48,7 +48,9 @@ class Adopter:
         if not weights:  # such as a loss, a metric or a transform
             self._adopted[model] = None
             return
-        adopted = new_state(model, self._switches), _COMPILED if has_compiled_parts(model) else ""
+        state = new_state(model, self._switches)
+        state.allows_programs = self._allows_programs
+        adopted = state, _COMPILED if has_compiled_parts(model) else ""
         for module in model.modules():
             self._adopted[module] = None if next(module.parameters(), None) is None else adopted
         if weights[0].is_cpu:

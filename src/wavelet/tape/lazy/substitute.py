@@ -1,6 +1,6 @@
 """The base class of the tensors that stand for another, and the calls that get the true tensor in their place."""
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -12,6 +12,7 @@ from wavelet._utils._torch.ambient import is_in_function, never_compiled
 from wavelet._utils._torch.interception import without_modes
 from wavelet._utils._torch.tensors import is_held_by_torch
 from wavelet.tape.errors import LazyTensorError
+from wavelet.tape.operators.arguments import find_arguments, map_arguments
 from wavelet.tape.savings import name_of
 
 
@@ -79,27 +80,14 @@ def _has_derivative(func: Any, result: Any) -> bool:
     return any(isinstance(item, Tensor) and (item.is_floating_point() or item.is_complex()) for item in results)
 
 
-def substitutes_in(values: Iterable[Any]) -> Iterator[Substitute]:
-    """Yield the substitutes among some arguments, also from within their lists, tuples and dicts."""
-    for value in values:
-        if isinstance(value, Substitute):
-            yield value
-        elif isinstance(value, (tuple, list)):
-            yield from substitutes_in(value)
-        elif isinstance(value, dict):
-            yield from substitutes_in(value.values())
+def substitutes_in(values: Any) -> list[Substitute]:
+    """Return the substitutes among some arguments."""
+    return find_arguments(values, Substitute)
 
 
 def replaced(value: Any, replace: Callable[[Any], Any]) -> Any:
-    """Return a value with ``replace(substitute)`` in the place of each substitute. Other containers are not copied."""
-    if isinstance(value, Substitute):
-        return replace(value)
-    if not isinstance(value, (tuple, list, dict)) or next(substitutes_in([value]), None) is None:
-        return value
-    if isinstance(value, dict):
-        return {key: replaced(item, replace) for key, item in value.items()}
-    items = [replaced(item, replace) for item in value]
-    return value._make(items) if hasattr(value, "_make") else type(value)(items)
+    """Return a value with ``replace(substitute)`` in the place of each substitute."""
+    return map_arguments(value, replace, Substitute)
 
 
 def unwrapped(args: tuple[Any, ...], kwargs: dict[str, Any], cause: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:

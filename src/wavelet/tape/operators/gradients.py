@@ -14,10 +14,10 @@ from torch import Tensor
 from wavelet._utils._torch.autograd import current_backward
 from wavelet._utils._torch.tensors import version_of
 from wavelet.tape.errors import LazyTensorError
-from wavelet.tape.parts import KnownPart, Packed
-from wavelet.tape.rows import RowPiece
-from wavelet.tape.substitute import replaced
-from wavelet.tape.tensor import LazyTensor
+from wavelet.tape.lazy.parts import KnownPart, Packed
+from wavelet.tape.lazy.rows import RowPiece
+from wavelet.tape.lazy.substitute import replaced
+from wavelet.tape.lazy.tensor import LazyTensor
 
 _Source = tuple[Tensor, Callable[[Tensor], Tensor]]
 """A tensor that gets a share of a lazy tensor's gradient, and the function that gives that share the right shape."""

@@ -8,33 +8,17 @@ from torch import Tensor, nn
 
 from wavelet._utils._torch.ambient import Ambient
 from wavelet._utils._torch.autograd import StopRecomputationError
+from wavelet.tape.auditing.shadows import audit_entry
 from wavelet.tape.errors import AuditError, LazyTensorError
 from wavelet.tape.forward import ForwardPass, here
-from wavelet.tape.held import HeldTensor
-from wavelet.tape.layer_count import LayerCount
-from wavelet.tape.parts import KnownPart, Marked, Packed
-from wavelet.tape.rows import Compute, LazyRows
-from wavelet.tape.shadows import audit_entry
-from wavelet.tape.strides import CONTIGUOUS, Strides, has_usual_order, laid_out, strides_of
-from wavelet.tape.tape import Cell, Tape, TapeEntry
-from wavelet.tape.tensor import LazyTensor
-
-_CONSTANTS = frozenset(
-    {
-        int,
-        float,
-        bool,
-        str,
-        type(None),
-        type(...),
-        torch.dtype,
-        torch.device,
-        torch.Size,
-        torch.memory_format,
-        torch.layout,
-    }
-)
-"""The types of the arguments that cannot change before a replay."""
+from wavelet.tape.lazy.parts import KnownPart, Marked, Packed
+from wavelet.tape.lazy.rows import Compute, LazyRows
+from wavelet.tape.lazy.strides import CONTIGUOUS, Strides, has_usual_order, laid_out, strides_of
+from wavelet.tape.lazy.tensor import LazyTensor
+from wavelet.tape.operators.arguments import CONSTANTS, map_arguments
+from wavelet.tape.recording.held import HeldTensor
+from wavelet.tape.recording.layer_count import LayerCount
+from wavelet.tape.recording.tape import Cell, Tape, TapeEntry
 
 
 class OperatorCall:
@@ -55,9 +39,7 @@ class OperatorCall:
         self.name: str = getattr(func, "__name__", "").strip("_")
         self.lazies: list[LazyTensor] = []
         self.is_usual = kwargs.get("out") is None
-        self._examine(args)
-        if kwargs:
-            self._examine(kwargs.values())
+        map_arguments((args, kwargs) if kwargs else args, self._examine, object)
         self.tape = tape.current()
         self._held: dict[int, HeldTensor] = {}
         self._base: LazyTensor | None = None
@@ -150,20 +132,16 @@ class OperatorCall:
         self.args[0].become(part, self.tape, cell)
         self._append(entry, self.args[:1])
 
-    def _examine(self, values: Iterable[Any]) -> None:
-        for value in values:
-            kind = type(value)
-            if kind in _CONSTANTS:
-                continue
-            if kind is LazyTensor:
-                self.lazies.append(value)
-            elif kind is Tensor or kind is nn.Parameter:
-                if value.layout is not torch.strided or value.is_nested:
-                    self.is_usual = False
-            elif kind is tuple or kind is list:
-                self._examine(value)
-            elif kind is not slice or not {type(value.start), type(value.stop), type(value.step)} <= _CONSTANTS:
+    def _examine(self, value: Any) -> Any:
+        kind = type(value)
+        if kind is LazyTensor:
+            self.lazies.append(value)
+        elif kind is Tensor or kind is nn.Parameter:
+            if value.layout is not torch.strided or value.is_nested:
                 self.is_usual = False
+        elif kind is not slice or not {type(value.start), type(value.stop), type(value.step)} <= CONSTANTS:
+            self.is_usual = False
+        return value
 
     def _tensor_for(self, part: KnownPart) -> Tensor:
         if type(part) is Marked and part.is_known and not part.stays_lazy:
@@ -192,23 +170,13 @@ class OperatorCall:
 
     def _entry(self, cells: Sequence[Cell | None]) -> TapeEntry:
         func, args, kwargs = self._replay or (self.func, self.args, self.kwargs)
-        frozen_kwargs = dict(zip(kwargs, self._frozen(kwargs.values()), strict=True)) if kwargs else kwargs
-        return TapeEntry(func, tuple(self._frozen(args)), frozen_kwargs, Ambient.now(), cells)
+        frozen_args = map_arguments(args, self._frozen, Tensor, copies=True)
+        frozen_kwargs = map_arguments(kwargs, self._frozen, Tensor, copies=True) if kwargs else kwargs
+        return TapeEntry(func, frozen_args, frozen_kwargs, Ambient.now(), cells)
 
-    def _frozen(self, values: Iterable[Any]) -> list[Any]:
-        """Return arguments as the tape keeps them."""
-        frozen: list[Any] = []
-        for value in values:
-            kind = type(value)
-            if kind is LazyTensor:
-                frozen.append(value.cell)
-            elif kind in _CONSTANTS:
-                frozen.append(value)
-            elif kind is tuple or kind is list:
-                frozen.append(kind(self._frozen(value)))
-            else:
-                frozen.append(self.hold(value) if isinstance(value, Tensor) else value)
-        return frozen
+    def _frozen(self, tensor: Tensor) -> Cell | HeldTensor:
+        """Return an operand as the tape keeps it."""
+        return tensor.cell if type(tensor) is LazyTensor else self.hold(tensor)
 
 
 def _in_place(func: Any, target: Tensor, *args: Any, **kwargs: Any) -> Tensor:

@@ -10,13 +10,13 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from wavelet.tape.call import OperatorCall
 from wavelet.tape.forward import run_on_ordinary
-from wavelet.tape.parts import KnownPart
-from wavelet.tape.strides import is_expanded, laid_out, without_gaps
-from wavelet.tape.substitute import replaced
-from wavelet.tape.tape import as_results
-from wavelet.tape.tensor import LazyTensor
+from wavelet.tape.lazy.parts import KnownPart
+from wavelet.tape.lazy.strides import is_expanded, laid_out, without_gaps
+from wavelet.tape.lazy.substitute import replaced
+from wavelet.tape.lazy.tensor import LazyTensor
+from wavelet.tape.operators.call import OperatorCall
+from wavelet.tape.recording.tape import as_results
 
 NOT_RUN: Any = object()
 _BINARY = "and or xor sub div floordiv mod pow matmul"

@@ -11,24 +11,24 @@ from wavelet._utils._torch.ambient import has_usual_dispatch, is_in_function
 from wavelet._utils._torch.autograd import SelfContainedFunction
 from wavelet._utils._torch.boundaries import tensors_for_ddp, tree_flatten, tree_unflatten
 from wavelet._utils._torch.interception import apply_own
-from wavelet.tape.call import OperatorCall
-from wavelet.tape.dispatch import run_lazily
+from wavelet.tape.boundaries.reentrant import checkpoint_reentrant
+from wavelet.tape.entry.mode import inside, without_mode
 from wavelet.tape.forward import here
-from wavelet.tape.mode import inside, without_mode
-from wavelet.tape.parts import KnownPart, Marked, Packed
-from wavelet.tape.reentrant import checkpoint_reentrant
-from wavelet.tape.rulebook import LIBRARY_RULES, library_name, rule
+from wavelet.tape.lazy.parts import KnownPart, Marked, Packed
+from wavelet.tape.lazy.strides import without_gaps
+from wavelet.tape.lazy.substitute import Substitute, substitutes_in, unwrapped
+from wavelet.tape.lazy.tensor import LazyTensor
+from wavelet.tape.operators.call import OperatorCall
+from wavelet.tape.operators.dispatch import run_lazily
+from wavelet.tape.operators.rulebook import LIBRARY_RULES, library_name, rule
 from wavelet.tape.rules.layers import begin_packing
-from wavelet.tape.strides import without_gaps
-from wavelet.tape.substitute import Substitute, substitutes_in, unwrapped
-from wavelet.tape.tensor import LazyTensor
 
 
 def apply_function(apply: Any, function: type, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """Apply a custom autograd function, by a rule or to ordinary tensors, as `Interceptors.function`."""
     run = partial(_apply_outside_forward, apply)
     forward = here.forward
-    has_substitutes = next(substitutes_in((args, kwargs)), None) is not None
+    has_substitutes = bool(substitutes_in((args, kwargs)))
     if forward is None and not has_substitutes:
         return run(*args, **kwargs)
     if function is CheckpointFunction and _can_pack_block(args):

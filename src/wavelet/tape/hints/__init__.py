@@ -1,0 +1,4 @@
+"""Guesses that can cost time but no value: where the padding is, and which layers should pause or wait.
+
+Read `padding.py` first.
+"""
