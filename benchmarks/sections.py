@@ -56,6 +56,7 @@ SECTIONS = {
     "paper-model": f"{_PAPER} --experiment model --json benchmarks/papers/paper/results.json --force",
     "waves": "benchmarks/multi_rank/waves/run.py DATA",
     "two_hosts-all": f"{_TWO_HOSTS} --rounds 3 --unlimited-rounds 0",
+    # Three rounds are too noisy to compare the waves on a fast link, where they differ little.
     "two_hosts-variants": (
         f"{_TWO_HOSTS} --rounds 8 --models resnet-50 minilm --systems default exact neighbour hook "
         "--json benchmarks/papers/two_hosts/variants.json"
@@ -75,7 +76,7 @@ SECTIONS = {
         "--learning-rate 2e-4 --steps 60 --rounds 2 --json benchmarks/papers/asynchronous/results.json --force"
     ),
 }
-"""Python's arguments for each section. A section should take at most about ten minutes on two cores."""
+"""Python's arguments for each section. benchmarks/README.md names those that take over ten minutes on two cores."""
 NEEDED_PACKAGES = dict.fromkeys(("paper-data", "paper-model", "two_hosts-all"), "torchvision")
 NEEDED_PACKAGES["images-light"] = "ultralytics"  # which needs torchvision
 """Without its package, such a section would leave out some models, and replace the stored result with a part of it."""

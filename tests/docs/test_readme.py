@@ -58,9 +58,9 @@ def test_the_whole_runs_with_bf16_units(monkeypatch):
     monkeypatch.syspath_prepend(str(ROOT / "benchmarks"))
     script = importlib.import_module("speed.whole_runs.run")
     for precision, suffix in ("float32", ""), ("bf16", script.BF16):
-        (name, _, *cells), _ = script.table_of(script.RESULTS.with_name(script.harness.WITH_BF16_UNITS), suffix)
-        assert name == "`own_loop`"
-        assert_published([[precision, *cells]])
+        *rows, _mean = script.table_of(script.RESULTS.with_name(script.harness.WITH_BF16_UNITS), suffix)
+        assert "`own_loop`" in {name for name, *_ in rows}  # the README cites it
+        assert_published([[name, precision, *cells] for name, _, *cells in rows])
 
 
 def test_the_whole_runs(monkeypatch):
