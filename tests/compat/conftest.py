@@ -17,6 +17,7 @@ RELEASES = {
     "0.6.0": "1bd7f626",
     "0.7.0": "873c100b",
     "0.8.0": "8ddacc53",
+    "0.9.0": "06d2c246",
 }
 """The commit of each version, which names the folder in its archive. Two versions were released twice."""
 

@@ -26,7 +26,7 @@ def unpack(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("kind", DATA)
-@pytest.mark.parametrize("version", ["0.6.0", "0.7.0", "0.8.0"])
+@pytest.mark.parametrize("version", ["0.6.0", "0.7.0", "0.8.0", "0.9.0"])
 def test_a_run_that_is_resumed_twice_has_the_losses_of_the_release(version, kind, unpack):
     unpack(version)
     of_release = pytest.approx(json.loads(Path(kind, "losses.json").read_text())[SAVED_AT:], rel=1e-5)
@@ -51,7 +51,7 @@ def assert_contains(found, wanted):
 
 
 @pytest.mark.parametrize("kind", DATA)
-@pytest.mark.parametrize(("version", "format_version"), [("0.7.0", 1), ("0.8.0", 2)])
+@pytest.mark.parametrize(("version", "format_version"), [("0.7.0", 1), ("0.8.0", 2), ("0.9.0", 3)])
 def test_a_saved_model_holds_out_scores_and_predicts_as_in_the_release(version, format_version, kind, unpack):
     unpack(version)
     stored = json.loads(Path(kind, "tuned", READING_FILE).read_text())
@@ -60,7 +60,7 @@ def test_a_saved_model_holds_out_scores_and_predicts_as_in_the_release(version, 
     assert_contains(results_of(kind), json.loads(Path(kind, "results.json").read_text()))
 
 
-@pytest.mark.parametrize(("version", "groups_copies"), [("0.7.0", False), ("0.8.0", True)])
+@pytest.mark.parametrize(("version", "groups_copies"), [("0.7.0", False), ("0.8.0", True), ("0.9.0", True)])
 def test_a_regression_on_copied_rows_keeps_its_split_and_its_targets(version, groups_copies, unpack, capsys):
     unpack(version, "regression")
     kind = regression.KIND

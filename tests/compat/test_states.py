@@ -53,7 +53,7 @@ def test_a_state_dict_continues_and_survives_another_save(recordings, version, n
     assert_continues(folder, seen[0], seen[-1])
 
 
-@pytest.mark.ci_cases("0.1.0.early-None", "0.2.0-*", "0.4.0-*", "0.5.0-*", "0.6.0-neighbour", "0.[78].0-None")
+@pytest.mark.ci_cases("0.1.0.early-None", "0.2.0-*", "0.4.0-*", "0.5.0-*", "0.6.0-neighbour", "0.[789].0-None")
 @pytest.mark.distributed
 @pytest.mark.parametrize(
     ("version", "rule"),
