@@ -19,6 +19,10 @@ LOGS = ROOT / "build" / "bench"
 
 _TEXT = "benchmarks/speed/text/run.py DATA --cases"
 _IMAGES = "benchmarks/speed/images/run.py --cases"
+_GPU = (
+    "benchmarks/speed/gpu/run.py --first-steps 300 "
+    "--systems tuned written compiled compiled-graphs liger wavelet wavelet-fused --jobs"
+)
 _WAYS_IN = "benchmarks/speed/ways_in/run.py DATA --cases"
 _SLOW_NETWORKS = "benchmarks/multi_rank/slow_networks/run.py DATA --cases"
 _PAPER = "-m wavelet bench --paper"
@@ -36,6 +40,9 @@ SECTIONS = {
     "images-small": f"{_IMAGES} two-convolutions four-convolutions resnet18-frozen --rounds 12",
     "images-light": f"{_IMAGES} mobilenet-v3 efficientnet yolo",
     "images-ingredients": "benchmarks/speed/images/ingredients.py",
+    "gpu-bert": f"{_GPU} bert-short bert-long resnet-50",
+    "gpu-lora": f"{_GPU} lora-135m lora-1b",
+    "gpu-large-lora": "benchmarks/speed/gpu/run.py --first-steps 300 --jobs lora-8b",
     "overhead": "benchmarks/overhead/optimize/run.py DATA",
     "ways_in-evaluator": f"{_WAYS_IN} evaluator --rounds 45",  # its tiny input is within noise of the plain loop
     "ways_in-others": f"{_WAYS_IN} optimize run engine trainer lightning train evaluate predict",
@@ -83,14 +90,14 @@ NEEDED_PACKAGES["images-light"] = "ultralytics"  # which needs torchvision
 
 
 def select(names: Sequence[str]) -> list[str]:
-    """Return the sections that ``names`` select, in that order, or all sections if there are no names."""
+    """Return the sections that ``names`` select, in that order, or without names all that need no GPU."""
     selected = []
     for name in names:
         matches = [section for section in SECTIONS if section == name or section.startswith(f"{name}-")]
         if not matches:
             raise SystemExit(f"There is no section {name}. Choose from {', '.join(SECTIONS)}.")
         selected += matches
-    return selected or list(SECTIONS)
+    return selected or [section for section in SECTIONS if not section.startswith("gpu-")]
 
 
 def log_of(section: str) -> Path:

@@ -1,5 +1,6 @@
 """CUDA graphs that share a pool of memory, and the position of a GPU's random generator."""
 
+import gc
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
@@ -29,7 +30,7 @@ class GraphPool:
         graph = torch.cuda.CUDAGraph()
         # A workspace that outlives its graph would be shared with the next, and be freed with either.
         release_cublas_workspaces()
-        with torch.cuda.stream(_capture_stream(self._device)):
+        with torch.cuda.stream(_capture_stream(self._device)), _without_collection():
             # Other threads, such as the one that pins a loader's batches, may go on using CUDA.
             graph.capture_begin(self._handle, capture_error_mode="thread_local")
             try:
@@ -43,6 +44,18 @@ class GraphPool:
             graph.capture_end()
         self._first = self._first or graph  # torch gives a pool up for good once it has no graph
         return graph, result
+
+
+@contextmanager
+def _without_collection() -> Iterator[None]:
+    """A collection could destroy an old graph, whose calls to CUDA would end the capture."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 @cache

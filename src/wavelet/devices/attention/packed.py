@@ -23,6 +23,8 @@ _FLASH_FEATURES = range(8, 192 + 1, 8)
 _FLASH_MIN_BOUND = 256
 """A loose bound costs flash attention only thread blocks that end at once, and lets more batches share a graph."""
 _MIN_PADDED_BOUND = 16
+_TEXTS_MULTIPLE = 4
+"""Empty texts round their number up, since it varies if a sample holds several."""
 _MAX_SPARE_SHARE = 8
 """One in so many rows may be spare, or a few dozen, without changing the number of sequences."""
 
@@ -54,7 +56,7 @@ class Layout(NamedTuple):
         """Lay out texts that are followed by spare rows up to ``num_rows``. None if a gap is longer than the bound."""
         bound = _flash_bound(texts.length) if uses_flash else _padded_bound(texts.length)
         num_texts, end = len(texts.starts) // 2, int(texts.starts[-1])
-        starts = numpy.pad(texts.starts, (0, 2 * (_power_of_two_from(num_texts) - num_texts)), "edge")
+        starts = numpy.pad(texts.starts, (0, 2 * (-num_texts % _TEXTS_MULTIPLE)), "edge")
         if uses_flash:  # it leaves the results of a row uninitialized unless that belongs to a sequence
             if numpy.diff(starts).max() > bound:
                 return None

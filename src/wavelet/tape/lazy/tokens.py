@@ -33,8 +33,8 @@ class RealTokens:
                 self.is_real = is_real.flatten().clone()
                 self.positions = self.is_real.nonzero()[:, 0]
             else:
-                self.is_real = self._on_host.is_real.to(device, non_blocking=True)
-                self.positions = self._on_host.positions.to(device, non_blocking=True)
+                self.is_real = _sent(self._on_host.is_real, device)
+                self.positions = _sent(self._on_host.positions, device)
         self.size, self.count = len(self.is_real), len(self.positions)
         self.is_full = self.size == self.count
         self._broadcast_positions: dict[tuple[Dims, Dims], Tensor] = {}
@@ -52,7 +52,7 @@ class RealTokens:
 
     def beside_rows(self, index: Tensor) -> Tensor:
         """Send an index from the host to the device of the rows, without a wait."""
-        return index.to(self.positions.device, non_blocking=True)
+        return _sent(index, self.positions.device)
 
     @cached_property
     def row_of(self) -> Tensor:
@@ -97,6 +97,11 @@ class RealTokens:
                 numbers = torch.arange(math.prod(sizes), device=self.positions.device).view(sizes)
                 self._broadcast_positions[sizes, grid] = numbers.expand(grid).flatten()[self.positions]
         return self._broadcast_positions[sizes, grid]
+
+
+def _sent(tensor: Tensor, device: torch.device) -> Tensor:
+    """CUDA takes pageable memory before it returns, so only there may the source be freed without a wait."""
+    return tensor.to(device, non_blocking=device.type == "cuda")
 
 
 def placed(flat: Tensor, dims: Dims, grid: Sequence[int]) -> Tensor:

@@ -1,5 +1,6 @@
 """A block's traced graph, as a function of the block's inputs and weights."""
 
+import operator
 from collections.abc import Callable, Collection, Hashable, Sequence
 from typing import Any
 
@@ -65,6 +66,9 @@ class Program:
 
     Attributes:
         graph: Its placeholders are the inputs and then the weights. It reads its sizes from the inputs.
+        attentions: The nodes of its attention, with their arguments.
+        has_attention_dropout: Whether one of these draws the packed kernel's masks, for which it reads its mask.
+        dense: The graph as a `Body`.
         exposes_intermediate: Whether one differentiable output is computed from another.
         num_kernels: About how many kernels the forward launches.
         bytes_per_element: What these write for each element of the first input.
@@ -91,10 +95,10 @@ class Program:
             raise NoProgramError("the block writes to an input or a weight")
         calls = self.graph.find_nodes(op="call_function", target=F.scaled_dot_product_attention)
         self.attentions = [(node, Arguments(*node.args, **node.kwargs)) for node in calls]
-        self.has_attention_dropout = any(given.dropout_p and given.attn_mask for _, given in self.attentions)
         for node, given in self.attentions:
             if given.dropout_p and is_self_attention(examples_of(given)):
                 node.target = attend_densely
+        self.has_attention_dropout = any(node.target is attend_densely for node in calls)
         self.dense = Body(fx.GraphModule({}, self.graph), written)
         self.exposes_intermediate = any(_feeds(node, self.outputs) for node in self.outputs)
         self.packed: Any = None
@@ -163,12 +167,24 @@ def _require_plain_operators(graph: fx.Graph) -> None:
             raise NoProgramError("the block calls a custom function, a custom operator or a checkpoint")
         if dynamo.is_data_dependent(node):
             raise NoProgramError(f"the block reads a tensor on the host, in {name_of(node.target)}")
+        if _copies_from_host(node):
+            raise NoProgramError(f"the block sends values from the host, in {name_of(node.target)}")
         if isinstance(example := example_of(node), Tensor):
             devices.add(example.device)
             if example.layout is not torch.strided or example.is_nested or example.is_complex():
                 raise NoProgramError("the block computes with a sparse, nested or complex tensor")
     if len(devices) > 1:
         raise NoProgramError("the block computes on several devices")
+
+
+def _copies_from_host(node: fx.Node) -> bool:
+    """Such a copy waits for the GPU, and so cannot be captured."""
+    if node.target in (torch.tensor, torch.as_tensor, "new_tensor"):
+        return not isinstance(node.args[-1], fx.Node) and 0 not in traced_shape(example_of(node))
+    if node.target not in (operator.getitem, operator.setitem):
+        return False
+    index = node.args[1]
+    return any(isinstance(item, list) for item in (index if isinstance(index, tuple) else (index,)))
 
 
 def _require_new_outputs(tensors: Sequence[fx.Node], outputs: Sequence[fx.Node]) -> None:

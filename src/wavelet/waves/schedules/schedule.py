@@ -107,6 +107,8 @@ class Schedule:
             gains.append(f"{percent}% less work on tokens")
         elif self.rewritten:
             gains.append("faster kernels")
+        if "CUDA graphs" in self.rewritten:
+            gains.append("CUDA graphs")
         if self.name != "serial":
             gains.append(self.name if self.batches == 1 else f"{self.name} over {self.batches} batches")
         return gains
