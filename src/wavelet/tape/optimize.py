@@ -74,7 +74,8 @@ def optimize[Model: nn.Module](
 
     Args:
         model: Any module.
-        skip: Whether layers compute only the tokens that are needed. By default they do on a CPU.
+        skip: Whether layers compute only the tokens that are needed. By default they do on a CPU. With True, a GPU's
+            repeated blocks do too, and run from CUDA graphs.
         fast_dropout: Whether dropout on a CPU draws its masks from a faster generator, which is seeded from torch's.
             Without it, the masks are torch's own.
         chunk_loss: Whether a large output layer is fused with its cross-entropy, which saves most of their memory.

@@ -1,6 +1,7 @@
 """What an optimized model has saved so far, and what has caused its replays."""
 
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from operator import add, sub
 from typing import Any, NamedTuple
@@ -52,9 +53,9 @@ class Savings:
     repeated_multiplications: int = 0
     kernels: Counter[str] = field(default_factory=Counter)
     replays: Counter[ReplayCause] = field(default_factory=Counter)
+    waves: WaveCounts | None = None
     programs: Counter[str] = field(default_factory=Counter)
     without_programs: Counter[str] = field(default_factory=Counter)
-    waves: WaveCounts | None = None
 
     @property
     def computed(self) -> float:
@@ -62,13 +63,14 @@ class Savings:
         return self.multiplications / self.plain_multiplications if self.plain_multiplications else 1.0
 
     def __add__(self, other: Savings) -> Savings:
-        return Savings(*map(add, self._counts(), other._counts()))
+        return self._combined(add, other)
 
     def __sub__(self, earlier: Savings) -> Savings:
-        return Savings(*map(sub, self._counts(), earlier._counts()))
+        return self._combined(sub, earlier)
 
-    def _counts(self) -> list[Any]:
-        return [count for name, count in vars(self).items() if name != "waves"]
+    def _combined(self, combine: Callable[[Any, Any], Any], other: Savings) -> Savings:
+        names = vars(self).keys() - {"waves"}
+        return Savings(**{name: combine(getattr(self, name), getattr(other, name)) for name in names})
 
     def __str__(self) -> str:
         lines = [f"Optimized forwards: {self.forwards}"]

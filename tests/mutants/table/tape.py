@@ -95,7 +95,7 @@ MUTANTS = [
     mutant(
         "fused-logits",
         "operators/gradients",
-        "part.rows.is_bypassed",
+        "part.rows.bypass is not None",
         "False",
         "kernels/test_cross_entropy.py::test_the_gradient_of_fused_logits_is_refused_and_the_switch_gives_it",
     ),

@@ -90,7 +90,8 @@ def test_the_sft_trainer_with_its_defaults():
             texts = [{"input_ids": list(range(3, 6 + 2 * number))} for number in range(12)]
             trl.SFTTrainer(model, arguments, None, datasets.Dataset.from_list(texts), None, tokenizer()).train()
 
-    assert_same_training(model_of("llama", lora=True), train, tolerance=6e-2)
+    with mock.patch("trl.kernels.chunked_logprob._use_triton", return_value=False):  # which is not emulated
+        assert_same_training(model_of("llama", lora=True), train, tolerance=6e-2)
 
 
 @contextmanager

@@ -1,12 +1,15 @@
 """Real architectures get programs, and keep the plain loop's gradient."""
 
+from unittest import mock
+
 import pytest
 import torch
 import transformers
 
+import wavelet
 from tests.emulated_cuda.worker import on_each_gpu
 
-from .pairs import CUDA, DENSE, PACKED, Pair, batch_of, model_of, own_loss
+from .pairs import CUDA, DENSE, PACKED, Pair, batch_of, model_of, own_loss, with_programs
 
 
 @pytest.mark.parametrize("precision", ["float32", "bf16"])
@@ -24,14 +27,18 @@ def test_blocks_run_packed_from_graphs(family, precision):
     assert pair.savings.computed < 0.8
 
 
-@pytest.mark.parametrize(("family", "cause"), [("mpnet", "mixes tokens"), ("deberta-v2", "shape"), ("mixtral", "")])
+@pytest.mark.parametrize(
+    ("family", "cause"), [("mpnet", "one row for each"), ("deberta-v2", "from the host"), ("mixtral", "the block")]
+)
 @on_each_gpu
 def test_other_blocks_are_right_and_say_why(family, cause):
     pair = Pair(model_of(family))
-    for seed in 0, 1:
-        pair.step(batch_of(family, seed, width=20 + seed))
-    assert PACKED not in pair.savings.programs
-    assert pair.savings.programs or pair.savings.without_programs
+    with mock.patch("wavelet.tape.programs.stacks.Stack.has_repeated", return_value=False):
+        for seed in 0, 1:
+            pair.step(batch_of(family, seed, width=20 + seed))
+    assert not pair.savings.programs
+    assert all(cause in found for found in pair.savings.without_programs), pair.savings
+    assert pair.savings.without_programs.total() == 4
 
 
 @pytest.mark.parametrize("precision", ["float32", "bf16"])
@@ -49,6 +56,11 @@ def test_blocks_that_fill_a_cache():
     for seed in 0, 1, 0:
         pair.step(batch_of("llama", seed))
     pair.assert_only(PACKED, 6)
+    with with_programs(), pair.autocast():
+        outputs = pair.optimized(**batch_of("llama", 0))
+    cache = next(value for value in outputs.values() if isinstance(value, transformers.Cache))
+    with pytest.raises(wavelet.LazyTensorError, match="gradient of a cache"):
+        torch.autograd.grad(outputs.loss, cache.layers[0].keys)
 
 
 @pytest.mark.parametrize("reentrant", [False, True])

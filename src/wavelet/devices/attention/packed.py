@@ -144,7 +144,8 @@ def _attend_padded(
     if pattern.after is not None:
         visible = visible & (distance <= pattern.after)
     visible = visible | (distance == 0)  # a query that reads no key may give NaN
-    output = F.scaled_dot_product_attention(*padded, visible, dropout_p, scale=scale).transpose(1, 2).flatten(0, 1)
+    output = F.scaled_dot_product_attention(padded[0], padded[1], padded[2], visible, dropout_p, scale=scale)
+    output = output.transpose(1, 2).flatten(0, 1)
 
     sequence = _sequence_of_rows(starts, num_rows)
     in_text = sequence % 2 == 1

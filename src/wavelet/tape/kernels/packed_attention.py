@@ -89,7 +89,7 @@ def attend_densely(*args: Any, memo: TensorMemo | None = None, **kwargs: Any) ->
     with RandomPosition.reserve(given.query.device, RANDOM_NUMBERS).revisited():
         rows = [heads.transpose(1, 2).flatten(0, 1) for heads in given[:3]]
         without_zeros = layout._replace(pattern=layout.pattern._replace(has_gaps=False))
-        of_texts = attend(rows, without_zeros, given.dropout_p, given.scale).unflatten(0, (num_samples, length))
+        of_texts: Tensor = attend(rows, without_zeros, given.dropout_p, given.scale).unflatten(0, (num_samples, length))
         if not layout.pattern.has_gaps:
             return of_texts.transpose(1, 2)
         of_padding = F.scaled_dot_product_attention(*args, **kwargs).transpose(1, 2)

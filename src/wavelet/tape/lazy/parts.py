@@ -102,7 +102,7 @@ class Packed:
         """Return what is still needed once the tensor has its true value: the pieces that may get a gradient."""
         part = self.without_values()
         part.rows.pieces = [piece for piece in self.pieces if piece.values.requires_grad]
-        part.rows.is_bypassed = self.rows.is_bypassed
+        part.rows.bypass = self.rows.bypass
         return part
 
     def without_values(self) -> Packed:

@@ -57,18 +57,19 @@ class LazyRows:
         like: A tensor with the dtype, the graph and the shape of one row. It has all rows, or none while they wait.
         step: The operator that computes the rows, or None once all are computed.
         pieces: All that was computed. A gradient of these rows is the sum of the gradients of the pieces.
-        is_bypassed: Whether a fused kernel has used the rows without computing them, so that no piece has its gradient.
+        bypass: If a fused kernel or a program has used the rows in a way that gives no piece its gradient, the
+            arguments of the `LazyTensorError` for code that asks for that.
         depth: The number of operators that wait in the longest chain up to these rows.
     """
 
-    __slots__ = "depth", "is_bypassed", "like", "pieces", "step"
+    __slots__ = "bypass", "depth", "like", "pieces", "step"
 
     def __init__(self, values: Tensor, step: WaitingStep | None = None, depth: int = 0) -> None:
         self.like = values
         self.step = step
         self.depth = depth
         self.pieces = [] if step else [RowPiece(None, values)]
-        self.is_bypassed = False
+        self.bypass: tuple[str, str] | None = None
 
     @classmethod
     def of(

@@ -31,8 +31,8 @@ def _pieces(tensor: LazyTensor, cause: Any) -> list[RowPiece]:
     part = tensor.part
     if part.zeros is not None and part.zeros.were_used:
         raise LazyTensorError("the gradient of attention weights was asked for after they had skipped the padding")
-    if type(part) is Packed and part.rows.is_bypassed:
-        raise LazyTensorError("the gradient of logits was asked for after their loss was computed", "chunk_loss=False")
+    if type(part) is Packed and part.rows.bypass is not None:
+        raise LazyTensorError(*part.rows.bypass)
     return [piece for piece in part.pieces if piece.values.requires_grad]
 
 

@@ -27,7 +27,7 @@ Gradients = list[Tensor | None]
 class RowBucket(NamedTuple):
     """The rows of a packed call, rounded up. Each is a copy of its row in ``sources``: a spare one of the last."""
 
-    count: int
+    num_real: int
     sources: Tensor
 
 
@@ -108,7 +108,7 @@ class BlockLaunch:
         found = torch.autograd.grad(
             [outputs[place] for place in used],
             [operands[place] for place in self.trained],
-            [gradients[place] for place in used],  # type: ignore[misc]
+            [gradients[place] for place in used],
             create_graph=creates_graph,
             allow_unused=True,
         )
@@ -126,7 +126,7 @@ class Graphs(Protocol):
 
 
 def as_one_node(launch: BlockLaunch, graphs: Graphs | None, on_backward: Callable[[], None]) -> Sequence[Tensor]:
-    """Return a call's outputs with one node behind them. Without ``graphs``, the forward runs here and keeps nothing."""
+    """Return a call's outputs with one node behind them. Without ``graphs``, this runs it and keeps nothing."""
     if not launch.trained:
         return launch.compute(launch.inputs, launch.weights) if graphs is None else graphs.outputs()
     operands = (*launch.inputs, *launch.weights)

@@ -204,7 +204,7 @@ def _attention_site(program: Program, node: fx.Node, given: Arguments) -> Attent
     return AttentionSite(place, given.is_causal, given.dropout_p, example_of(node).dtype, examples.query.size(3))
 
 
-class _WithoutDropout(fx.Interpreter):
+class _WithoutDropout(fx.Interpreter):  # type: ignore[misc]
     def run_node(self, node: fx.Node) -> Any:
         args, kwargs = self.fetch_args_kwargs_from_env(node)
         if proof.is_active_dropout(node):

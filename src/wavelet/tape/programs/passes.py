@@ -19,7 +19,7 @@ from wavelet.tape.lazy.strides import CONTIGUOUS
 from wavelet.tape.lazy.tensor import LazyTensor
 from wavelet.tape.lazy.tokens import RealTokens
 from wavelet.tape.operators.call import OperatorCall
-from wavelet.tape.programs.launch import RowBucket, BlockLaunch, Packing, as_one_node
+from wavelet.tape.programs.launch import BlockLaunch, Packing, RowBucket, as_one_node
 from wavelet.tape.programs.operands import HeldOperands
 from wavelet.tape.programs.packing import PackedProgram
 from wavelet.tape.programs.program import Body, NoProgramError, Program
@@ -64,7 +64,7 @@ class StackPass:
             return part.tokens
         is_paused = place.layer in self._forward.paused
         has_tokens = lead.dim() == 3 and 1 not in lead.shape[:2] and not is_paused
-        tokens = here.calls.real_tokens(tuple(lead.shape[:2])) if has_tokens else None
+        tokens: RealTokens | None = here.calls.real_tokens(tuple(lead.shape[:2])) if has_tokens else None
         if tokens is not None and not tokens.is_full:
             return tokens
         self._require_dense(_PAUSED if is_paused else _NO_PADDING)
@@ -102,6 +102,8 @@ class StackPass:
 
     def _run_dense(self, program: Program, inputs: list[Tensor], weights: list[Tensor], why: str) -> Sequence[Tensor]:
         body, lead = program.dense, inputs[0]
+        if program.intermediates:
+            raise NoProgramError(f"{why}, and the block fills a cache")
         self._fuse_if_due(program, body, lead.numel())
         num_processors = torch.cuda.get_device_properties(lead.device).multi_processor_count
         mean_bytes = program.bytes_per_element * lead.numel() / program.num_kernels
@@ -159,6 +161,8 @@ class StackPass:
             shape = [grid[0], *values.shape[1:]]
             shape.insert(dim, grid[1])
             parts.append(Packed(LazyRows(values), tokens, (0, dim), shape, CONTIGUOUS if is_contiguous else None))
+        for number in program.intermediates:
+            parts[number].rows.bypass = "the gradient of a cache that a program has filled was asked for", "skip=False"
         results: Sequence[Tensor] = call.result(tuple(parts))
         return results
 

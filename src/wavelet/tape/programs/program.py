@@ -69,7 +69,7 @@ class Program:
         attentions: The nodes of its attention, with their arguments.
         has_attention_dropout: Whether one of these draws the packed kernel's masks, for which it reads its mask.
         dense: The graph as a `Body`.
-        exposes_intermediate: Whether one differentiable output is computed from another.
+        intermediates: The differentiable outputs from which another one is computed, such as the keys in a cache.
         num_kernels: About how many kernels the forward launches.
         bytes_per_element: What these write for each element of the first input.
         packed: The `wavelet.tape.programs.packing.PackedProgram`, or why there is none; None until it is asked for.
@@ -100,7 +100,7 @@ class Program:
                 node.target = attend_densely
         self.has_attention_dropout = any(node.target is attend_densely for node in calls)
         self.dense = Body(fx.GraphModule({}, self.graph), written)
-        self.exposes_intermediate = any(_feeds(node, self.outputs) for node in self.outputs)
+        self.intermediates = [place for place, node in enumerate(self.outputs) if _feeds(node, self.outputs)]
         self.packed: Any = None
         shares = _shares_of_activations(self.graph, example_of(self.inputs[0]))
         self.num_kernels, self.bytes_per_element = len(shares), sum(shares)

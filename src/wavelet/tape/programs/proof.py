@@ -92,7 +92,7 @@ class _TapeOfProof(Tape):
         raise NoProgramError(f"the block needs its padding in {name_of(cause)}")
 
 
-class _Proof(fx.Interpreter):
+class _Proof(fx.Interpreter):  # type: ignore[misc]
     """Runs a graph on lazy tensors. Attention and dropout, which packing replaces, only pass their input on."""
 
     def __init__(self, program: Program, tokens: RealTokens) -> None:
@@ -119,7 +119,8 @@ class _Proof(fx.Interpreter):
 
     def _drop(self, node: fx.Node) -> Tensor:
         source, rate, _, is_in_place = dropout_arguments(*node.args, **node.kwargs)
-        values, example = self.env[source], example_of(source)
+        values: Tensor = self.env[source]
+        example = example_of(source)
         part = packed_part(values)
         is_usual = type(rate) is float and 0 < rate < 1 and not is_in_place
         if part is None or part.dims != (0, 1) or not is_usual or not example.is_contiguous():

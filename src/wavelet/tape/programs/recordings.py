@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from wavelet.devices.graphs import GraphPool, has_room, kernel_choices
-from wavelet.tape.programs.launch import Gradients, BlockLaunch
+from wavelet.tape.programs.launch import BlockLaunch, Gradients
 from wavelet.tape.programs.steps import CapturedBlock, signature_of, warm_up
 
 _MAX_LANES = 3
@@ -41,7 +41,7 @@ class Lane:
 
     def is_free(self) -> bool:
         """Whether no backward can need the activations in the pool."""
-        owner = self.owner and self.owner()
+        owner = None if self.owner is None else self.owner()
         return owner is None or not owner.pending
 
     def clear(self) -> None:

@@ -15,7 +15,7 @@ from wavelet._utils._torch import dynamo
 from wavelet._utils._torch.cuda_graphs import copies_of, unowned
 from wavelet.devices.graphs import GraphPool
 from wavelet.tape.auditing import audit
-from wavelet.tape.programs.launch import Gradients, BlockLaunch
+from wavelet.tape.programs.launch import BlockLaunch, Gradients
 
 
 def signature_of(launch: BlockLaunch) -> Hashable:
@@ -54,7 +54,7 @@ class CapturedBlock:
         """Run the body on new buffers, and return those with its outputs."""
         with _as_in_call(self._ambient, has_graph=has_graph):
             buffers = [_buffer_like(form, self._device) for form in self._forms]
-            return buffers, list(_call(self._function, buffers, self._weights, self._constants, self._is_packed))
+            return buffers, _call(self._function, buffers, self._weights, self._constants, self._is_packed)
 
     def capture_backward(self, pool: GraphPool) -> None:
         """Capture the backward, which frees the activations for the graphs that are captured later."""
@@ -88,7 +88,7 @@ class CapturedBlock:
         """Return the results of the forward that has just been launched."""
         if launch.bucket is None:
             return [output.clone() for output in self._outputs]
-        return [output[: launch.bucket.count].clone() for output in self._outputs]
+        return [output[: launch.bucket.num_real].clone() for output in self._outputs]
 
     def backward(self, launch: BlockLaunch, gradients: Sequence[Tensor | None]) -> Gradients:
         """Launch the backward, and return copies of its results."""
@@ -99,8 +99,8 @@ class CapturedBlock:
             if bucket is None:
                 buffer.copy_(gradient)
             else:
-                buffer[: bucket.count].copy_(gradient)
-                buffer[bucket.count :].zero_()
+                buffer[: bucket.num_real].copy_(gradient)
+                buffer[bucket.num_real :].zero_()
         if self._recomputes:
             with launch.position.revisited():
                 masks, drawing = launch.draw()
@@ -113,7 +113,7 @@ class CapturedBlock:
         for place, gradient in zip(self._trained, self._gradients, strict=True):
             if place >= self._num_inputs:
                 break
-            rows = gradient if gradient is None or bucket is None else gradient[: bucket.count]
+            rows = gradient if gradient is None or bucket is None else gradient[: bucket.num_real]
             results.append(None if rows is None else rows.clone())
         of_weights = self._gradients[len(results) :]
         copies = iter(copies_of([gradient for gradient in of_weights if gradient is not None]))
@@ -158,10 +158,12 @@ def _as_in_call(ambient: Any, *, has_graph: bool) -> Iterator[None]:
             yield
 
 
-def _call(function: Any, buffers: Sequence[Tensor], weights: Sequence[Tensor], constants: Any, is_packed: bool) -> Any:
+def _call(
+    function: Any, buffers: Sequence[Tensor], weights: Sequence[Tensor], constants: Any, is_packed: bool
+) -> list[Tensor]:
     for buffer in buffers if is_packed else ():
         dynamo.mark_as_varying(buffer, 0)  # so that Inductor compiles once for all buckets
-    return function(*buffers, *weights, *constants)
+    return list(function(*buffers, *weights, *constants))
 
 
 def _gradients(

@@ -48,7 +48,7 @@ class BlockCall(NamedTuple):
     @property
     def has_cache(self) -> bool:
         """Whether the block gets a cache of keys and values."""
-        return any(is_cache(type(argument)) for argument in (*self.args, *self.kwargs.values()))
+        return any(is_cache(argument.__class__) for argument in (*self.args, *self.kwargs.values()))
 
     def run_plainly(self) -> Any:
         """Run the block's own Python."""
@@ -60,7 +60,7 @@ class _Running(threading.local):
     """The call whose guards this thread is checking: what executes it, and the lazy tensor of each stand-in's id."""
 
     execute: Execute | None = None
-    lazies: dict[int, Tensor]
+    lazies: dict[int, LazyTensor]
 
 
 _running = _Running()
@@ -162,8 +162,8 @@ def _compile(
         if input_ids[0] not in place_of:
             raise NoProgramError("the block does not compute with its first tensor")
         program = Program(graph, [place_of[key] for key in input_ids if key in place_of])
-        # A single node could not tell the gradient of what was computed on the way. Nobody asks for a cache's.
-        if not fills_cache and (dynamo.stores_tensors() or program.exposes_intermediate):
+        # A single node could not tell the gradient of what was computed on the way. Asking for a cache's is an error.
+        if not fills_cache and (dynamo.stores_tensors() or program.intermediates):
             raise NoProgramError("the block, or a hook inside it, stores a tensor or returns an intermediate result")
         return partial(_execute, programs.setdefault(program.structure(), program))
     except NoProgramError as error:

@@ -101,7 +101,7 @@ def _fused(call: OperatorCall, logits: LazyRows, wanted: Tensor, labels: Tensor)
     layer.count.add(len(labels), are_all=False)
     layer.was_fused = True
     for bypassed in chain:
-        bypassed.is_bypassed = True
+        bypassed.bypass = "the gradient of logits was asked for after their loss was computed", "chunk_loss=False"
     # Each token has one column left, which is its label's. Autocast computes a cross-entropy in float32.
     loss = F.nll_loss(scores[:, None], torch.zeros_like(labels), reduction=options["reduction"])
     return loss if torch.is_autocast_enabled(loss.device.type) else loss.to(logits.like.dtype)
