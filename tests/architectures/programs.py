@@ -17,7 +17,8 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
-os.environ["HF_HUB_OFFLINE"] = "1"  # some default configurations would download their parts
+if __name__ == "__main__":
+    os.environ["HF_HUB_OFFLINE"] = "1"  # some default configurations would download their parts
 
 import torch
 import transformers

@@ -4,6 +4,9 @@ import pytest
 
 pytest.importorskip("transformers", minversion="5.27")
 
+from tests.emulated_cuda.worker import on_cuda
+
+from . import programs
 from .cases import find_case
 from .examining import examine, outcome_of
 from .tasks import tasks_of
@@ -20,3 +23,10 @@ def test_another_gradient_is_reported(monkeypatch):
     next(iter(case.wanted[0].gradients.values())).add_(1)
     monkeypatch.setattr("tests.architectures.examining.is_only_rounding", lambda _: False)
     assert outcome_of(case)["outcome"] == "WRONG"
+
+
+@pytest.mark.parametrize("name", ["bart", "clip", "qwen2", "t5"])
+@on_cuda
+def test_an_architecture_keeps_its_stored_outcome_with_programs(name):
+    *_, record = programs.examine(name)
+    assert record["outcome"] == programs.stored_outcomes()[name], record

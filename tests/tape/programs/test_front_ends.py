@@ -90,7 +90,8 @@ def test_the_sft_trainer_with_its_defaults():
             texts = [{"input_ids": list(range(3, 6 + 2 * number))} for number in range(12)]
             trl.SFTTrainer(model, arguments, None, datasets.Dataset.from_list(texts), None, tokenizer()).train()
 
-    with mock.patch("trl.kernels.chunked_logprob._use_triton", return_value=False):  # which is not emulated
+    kernels_of_cpu = {"_use_triton": lambda _: False, "_MM_OUT_DTYPE_DEVICES": ()}  # the GPU's are not emulated
+    with mock.patch.multiple("trl.kernels.chunked_logprob", **kernels_of_cpu):
         assert_same_training(model_of("llama", lora=True), train, tolerance=6e-2)
 
 

@@ -67,6 +67,17 @@ def test_a_block_that_cannot_be_traced_runs_its_python_once():
     assert cause.startswith("Dynamo cannot trace the block")
 
 
+@on_cuda
+def test_a_stack_pauses_if_its_packed_rows_reach_blocks_without_programs():
+    pair = Pair(Tagger())
+    for model in pair.models:
+        model.blocks[1].up.register_forward_hook(lambda *_: print(end=""))
+    for _ in range(3):
+        pair.step(batch_of("bert", 0), masked_loss)
+    assert pair.savings.programs == {PACKED: 2}
+    assert sum(count for cause, count in pair.savings.without_programs.items() if "too many blocks" in cause) == 6
+
+
 @pytest.mark.parametrize("kept", ["an input", "an intermediate result"])
 @on_each_gpu
 def test_what_a_hook_stores_has_its_values_and_its_gradient(kept):

@@ -88,6 +88,7 @@ class BlockCalls:
             return call.run_plainly()
         is_recomputation = is_in_backward()
         key = id(block), tensors[0].shape
+        has_substitutes = any(isinstance(tensor, Substitute) for tensor in tensors)
         try:
             if here.forward is not forward:
                 raise NoProgramError(_REENTRANT)
@@ -101,7 +102,9 @@ class BlockCalls:
             self._had_program[key] = False
             if not is_recomputation:
                 forward.savings.without_programs[str(refusal)] += 1
-        if not forward.is_passive or any(isinstance(tensor, Substitute) for tensor in tensors):
+                if forward.is_passive and has_substitutes and not place.stack.pause_cause():
+                    place.stack.note_fallback(str(refusal))
+        if not forward.is_passive or has_substitutes:
             return call.run_plainly()
         here.is_idle = True  # nothing inside it will pack
         try:
@@ -134,6 +137,8 @@ class BlockCalls:
             patience = PATIENCE.calls_with_cache if call.has_cache else PATIENCE.calls_before_tracing
             if self._obstacle or stack.num_calls <= patience:
                 stack_pass.obstacle = self._obstacle or _TOO_EARLY
+            elif cause := stack.pause_cause():
+                stack_pass.obstacle = cause
             elif not lead.is_cuda or not is_on_default_stream(lead.device):
                 stack_pass.obstacle = _OTHER_STREAM
         stack_pass.last_number = place.number

@@ -39,6 +39,10 @@ class Patience:
 
 PATIENCE = Patience()
 _MAX_COUNTED_SHAPES = 1024
+_MAX_FALLBACK_SHARE = 0.2
+"""The tape's rules more than triple the host's time for a block, which four programs make up for."""
+_PAUSE = 200
+"""The calls of a stack after which it tries again, so that the slow ones take about a percent of the time."""
 
 _NO_BLOCKS = "the model on the GPU has no repeated blocks"
 _NOT_ALLOWED = "a budget or an asynchronous rule rules out programs"
@@ -70,6 +74,21 @@ class Stack:
         self.lanes = Lanes()
         self.live_operands = LiveOperands()
         self._shapes: Counter[Hashable] = Counter()
+        self._pause_end, self._pause_cause = 0, ""
+        self._fallbacks = 0, 0  # the number of a call of the stack, and how many of its blocks have fallen back
+
+    def note_fallback(self, cause: str) -> None:
+        """Count a block that got packed rows but has no program, and pause the stack if there are too many."""
+        call, count = self._fallbacks
+        count = count + 1 if call == self.num_calls else 1
+        self._fallbacks = self.num_calls, count
+        if count > _MAX_FALLBACK_SHARE * self.num_blocks:
+            self._pause_end, self._pause_cause = self.num_calls + _PAUSE, cause
+
+    def pause_cause(self) -> str:
+        """Return why no block of the present call may have a program."""
+        is_paused = self.num_calls <= self._pause_end
+        return f"too many blocks have had none ({self._pause_cause})" if is_paused else ""
 
     def has_repeated(self, shape: Hashable) -> bool:
         """Count a call with a shape, and return whether that shape will probably come again."""
