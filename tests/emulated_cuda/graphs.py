@@ -32,7 +32,8 @@ class Allocation:
         return alias
 
     def spoil(self):
-        self._bytes.fill_(255)
+        with torch.inference_mode():  # which may write to the tensors of any mode
+            self._bytes.fill_(255)
 
 
 @dataclass
@@ -84,6 +85,6 @@ class CUDAGraph:
         self._pool.written = (self._pool.written & self._spared) | self._own
         gpu.counts.launches += 1
         gpu.counts.replays += 1
-        with torch.no_grad(), torch._C.DisableTorchFunction(), torch.autocast("cpu", enabled=False):
+        with torch.inference_mode(), torch._C.DisableTorchFunction(), torch.autocast("cpu", enabled=False):
             for work in self._work:
                 work()

@@ -39,7 +39,7 @@ class ModelState:
         padding_ids: The ``padding_idx`` of the model's embeddings.
 
     Attributes:
-        stacks: The `wavelet.tape.programs.stacks.Stacks` of repeated blocks, from the first forward on a GPU on.
+        stacks: The `wavelet.tape.programs.stacks.Stacks` of repeated blocks, from the first forward on.
         allows_programs: False if a front end bounds the memory, or runs backwards beside the forwards.
         has_attention_dropout: Whether a forward on a GPU has called attention with dropout.
     """
@@ -75,7 +75,7 @@ class ForwardPass:
         masks: The attention masks that the kernel has read, by their ids. Most models pass one mask to all layers.
         has_lazy_layers: Whether a layer has returned a lazy tensor.
         memo: What was derived from the masks and the other inputs that a GPU's blocks share.
-        programs: On a GPU, the `wavelet.tape.programs.blocks.BlockCalls` that runs the repeated blocks.
+        programs: The `wavelet.tape.programs.blocks.BlockCalls` that runs the repeated blocks, if they may be programs.
     """
 
     def __init__(

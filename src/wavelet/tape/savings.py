@@ -40,7 +40,7 @@ class Savings:
         repeated_multiplications: Those that were made for the real tokens, and then again by a replay.
         kernels: How often each kernel has run.
         replays: How many replays each operator and line has caused.
-        programs: How many calls of repeated blocks on a GPU have run in each way, such as from a CUDA graph.
+        programs: How many calls of repeated blocks have run in each way, such as from a CUDA graph.
         without_programs: How many other calls of such blocks there were, for each cause.
         waves: What the exact waves have done, if `wavelet.optimize` was asked for them. Sums leave it out.
     """

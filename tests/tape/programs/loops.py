@@ -1,9 +1,10 @@
-"""Random training loops on the emulated GPU, whose results with programs must be the plain loop's.
+"""Random training loops whose results with programs must be the plain loop's.
 
-python -m tests.tape.programs.loops FIRST COUNT
+python -m tests.tape.programs.loops FIRST COUNT [cpu]
 
 A loop has a random block and kind of mask. Between its steps it adds hooks, freezes layers, changes flags or replaces
-weights, and each step differentiates in a random way.
+weights, and each step differentiates in a random way. It runs on the emulated GPU, or else on the CPU. There a loop with
+dropout, whose masks are not torch's, is compared with the tape without programs.
 """
 
 import random
@@ -17,7 +18,7 @@ from torch import nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
-from .pairs import CUDA, WORDS, Pair, batch_of
+from .pairs import CPU, CUDA, WORDS, Pair, batch_of, before_programs
 
 WIDTH, HEADS = 16, 2
 EXTRAS = {
@@ -57,10 +58,10 @@ class Encoder(nn.Module):
         self.layers = nn.ModuleList([Layer(*options) for _ in range(3)])
 
     def forward(self, input_ids, attention_mask, labels):
-        positions = torch.arange(input_ids.size(1), device=CUDA)
+        positions = torch.arange(input_ids.size(1), device=input_ids.device)
         distance = positions - positions[:, None]
         mask = attention_mask.bool()[:, None, None] & (distance >= -self.before) & (distance <= self.after)
-        waves = (positions[None, :, None] / torch.arange(1, WIDTH + 1, device=CUDA)).sin()
+        waves = (positions[None, :, None] / torch.arange(1, WIDTH + 1, device=input_ids.device)).sin()
         hidden = self.table(input_ids)
         for number, layer in enumerate(self.layers):
             if number != self.skipped:
@@ -119,11 +120,13 @@ def _step(pair, way, batches, model):
     return loss
 
 
-def run(seed):
+def run(seed, device=CUDA):
     """Raise if the loop of this seed differs, and return the ways in which its blocks have run."""
     draw = random.Random(seed)
     torch.manual_seed(seed)
-    pair = Pair(Encoder(draw).to(CUDA), draw.choice(["float32", "float32", "bf16"]))
+    pair = Pair(Encoder(draw).to(device), draw.choice(["float32", "float32", "bf16"]))
+    if device == CPU and pair.plain.layers[0].dropout.p:
+        before_programs(pair.plain)
     side = draw.choice(["right", "left"])
     for _ in range(6):
         if draw.random() < 0.4:
@@ -131,7 +134,7 @@ def run(seed):
             for model in pair.models:
                 change(model, number)
         sizes = [{"size": draw.choice([6, 6, 6, 3]), "width": draw.choice([20, 20, 24])} for _ in range(2)]
-        batches = [batch_of("llama", draw.randrange(3), side=side, **size) for size in sizes]
+        batches = [batch_of("llama", draw.randrange(3), side=side, device=device, **size) for size in sizes]
         pair.compare(partial(_step, pair, draw.choice(WAYS), batches))
         pair.update()
     return pair.savings.programs + pair.savings.without_programs
@@ -140,13 +143,15 @@ def run(seed):
 if __name__ == "__main__":
     from tests import emulated_cuda
 
-    emulated_cuda.install()
+    device = CPU if sys.argv[3:] == ["cpu"] else CUDA
+    if device == CUDA:
+        emulated_cuda.install()
     torch.set_num_threads(1)
-    first, count = map(int, sys.argv[1:])
+    first, count = map(int, sys.argv[1:3])
     ways, failed = Counter(), []
     for seed in range(first, first + count):
         try:
-            ways += run(seed)
+            ways += run(seed, device)
         except Exception:
             failed.append(seed)
             print(f"Seed {seed}:", traceback.format_exc(limit=-6), flush=True)

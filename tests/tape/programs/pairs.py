@@ -11,9 +11,9 @@ from torch import nn
 import wavelet
 from wavelet.batch import cost
 from wavelet.devices import move
-from wavelet.tape.programs.stacks import as_long_run
+from wavelet.tape.programs.stacks import PATIENCE, as_long_run
 
-CUDA, WORDS = torch.device("cuda:0"), 60
+CPU, CUDA, WORDS = torch.device("cpu"), torch.device("cuda:0"), 60
 PACKED, DENSE = "packed, from CUDA graphs", "dense, from CUDA graphs"
 DTYPES = {"float32": None, "bf16": torch.bfloat16, "fp16": torch.float16}
 _SIZES = {"vocab_size": WORDS, "hidden_size": 32, "num_hidden_layers": 2, "num_attention_heads": 4, "pad_token_id": 1}
@@ -31,11 +31,12 @@ FAMILIES = {
     "llama": (_CAUSAL, _GROUPED),
     "qwen3": (_CAUSAL, _GROUPED),
     "gemma3_text": (_CAUSAL, {**_GROUPED, "sliding_window": 5, "layer_types": ["sliding_attention", "full_attention"]}),
+    "gemma2": (_CAUSAL, _GROUPED),
     "mixtral": (_CAUSAL, {**_GROUPED, "num_local_experts": 4, "experts_implementation": "eager"}),
 }
 
 
-def model_of(family, *, dropout=0.0, lora=False, **options):
+def model_of(family, *, dropout=0.0, lora=False, device=CUDA, **options):
     task, sizes = FAMILIES[family]
     config = transformers.AutoConfig.for_model(family, **{**sizes, **options})
     for name, value in list(vars(config).items()):
@@ -48,10 +49,10 @@ def model_of(family, *, dropout=0.0, lora=False, **options):
 
         adapters = peft.LoraConfig(r=4, target_modules="all-linear", init_lora_weights=False, lora_dropout=dropout)
         model = peft.get_peft_model(model, adapters)
-    return model.to(CUDA).train()
+    return model.to(device).train()
 
 
-def batch_of(family, seed, *, size=6, width=24, side="right"):
+def batch_of(family, seed, *, size=6, width=24, side="right", device=CUDA):
     generator = torch.Generator().manual_seed(seed)
     lengths = torch.randint(3, width, (size, 1), generator=generator)
     lengths[0] = width
@@ -59,7 +60,7 @@ def batch_of(family, seed, *, size=6, width=24, side="right"):
     mask = mask.flip(1) if side == "left" else mask
     ids = torch.randint(3, WORDS, mask.shape, generator=generator).where(mask, 1)
     labels = ids[:, 0] % 2 if FAMILIES[family][0] is _CLASSES else ids.where(mask, -100)
-    return move({"input_ids": ids, "attention_mask": mask.long(), "labels": labels}, CUDA)
+    return move({"input_ids": ids, "attention_mask": mask.long(), "labels": labels}, device)
 
 
 @contextmanager
@@ -95,7 +96,7 @@ class Pair:
         self.tolerance = 2e-4 if self.dtype is None else 6e-2
 
     def autocast(self):
-        return torch.autocast("cuda", self.dtype, enabled=self.dtype is not None)
+        return torch.autocast(next(self.plain.parameters()).device.type, self.dtype, enabled=self.dtype is not None)
 
     def compare(self, work, *, fuses=False):
         """Run ``work(model)`` from the same random state, and compare its tensors and then the gradients."""
@@ -138,6 +139,18 @@ class Pair:
         assert not savings.without_programs, savings
         assert not savings.replays, savings
         assert count in (None, savings.programs[way]), savings
+
+
+def before_programs(model):
+    """Optimize a model, which then always is too early in its run for programs."""
+    wavelet.optimize(model, skip=True)
+    forward = model.forward
+
+    def early(*args, **kwargs):
+        with mock.patch.multiple(PATIENCE, calls_before_tracing=10**9, modules_on_cpu=10**9):
+            return forward(*args, **kwargs)
+
+    model.forward = early
 
 
 class Block(nn.Module):

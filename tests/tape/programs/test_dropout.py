@@ -2,28 +2,14 @@
 
 import copy
 from contextlib import nullcontext
-from unittest import mock
 
 import pytest
 import torch
 
 import wavelet
 from tests.emulated_cuda.worker import on_each_gpu
-from wavelet.tape.programs.stacks import PATIENCE
 
-from .pairs import PACKED, Pair, batch_of, model_of, own_loss
-
-
-def before_programs(model):
-    """Makes the pair's first model an optimized one that is too early in its run for programs."""
-    wavelet.optimize(model, skip=True)
-    forward = model.forward
-
-    def early(*args, **kwargs):
-        with mock.patch.object(PATIENCE, "calls_before_tracing", 10**6):
-            return forward(*args, **kwargs)
-
-    model.forward = early
+from .pairs import PACKED, Pair, batch_of, before_programs, model_of, own_loss
 
 
 @on_each_gpu

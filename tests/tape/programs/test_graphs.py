@@ -13,7 +13,7 @@ from tests.emulated_cuda.worker import on_cuda, on_each_gpu
 from wavelet.devices.graphs import GraphPool
 from wavelet.tape.programs import recordings
 
-from .pairs import PACKED, Pair, Tagger, batch_of, masked_loss, model_of, own_loss, with_programs
+from .pairs import DENSE, PACKED, Pair, Tagger, batch_of, masked_loss, model_of, own_loss, with_programs
 
 
 def counting_captures():
@@ -168,6 +168,54 @@ def test_kept_outputs_leave_the_weights_in_place_and_show_the_old_padding():
         pair.compare(train)
     assert capture.call_count == 6
     assert pair.savings.programs == {PACKED: 9}
+
+
+WRITES = {
+    "through data": lambda weight: weight.data.mul_(1.5),
+    "new memory": lambda weight: setattr(weight, "data", weight.data * 1.5),
+    "in place": lambda weight: weight.detach().mul_(1.5),
+}
+
+
+@pytest.mark.parametrize("precision", ["float32", "bf16"])
+@pytest.mark.parametrize("kind", ["packed", "dense"])
+@pytest.mark.parametrize("write", WRITES)
+@on_each_gpu
+def test_a_write_before_the_backward_has_the_plain_loops_effect(write, kind, precision):
+    """Under autocast the backward reads casts of the old weights. Otherwise it reads the new ones, or raises."""
+    pair = Pair(Tagger((lambda _, hidden: hidden.cumsum(1) / 9) if kind == "dense" else lambda _, x: x), precision)
+
+    def write_too_early(model):
+        with pair.autocast():
+            loss = masked_loss(model, batch_of("bert", 0))
+        WRITES[write](model.blocks[1].down.weight)
+        if (write, precision) == ("in place", "float32"):
+            with pytest.raises(RuntimeError, match="modified by an inplace operation"):
+                loss.backward()
+            model.zero_grad()
+        else:
+            loss.backward()
+        return loss
+
+    pair.compare(write_too_early)
+    pair.assert_only(PACKED if kind == "packed" else DENSE, 3)
+
+
+@on_each_gpu
+def test_an_evaluation_between_two_training_forwards_reads_the_statistics_as_torch_does():
+    def block():
+        return torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.BatchNorm1d(8), torch.nn.Tanh())
+
+    def three_forwards(model):
+        inputs = torch.randn(3, 16, 8, generator=torch.Generator().manual_seed(0)).cuda()
+        loss = sum(model.train(number != 1)(batch + number).square().sum() for number, batch in enumerate(inputs))
+        loss.backward()
+        return [loss, *model.buffers()]
+
+    pair = Pair(torch.nn.Sequential(block(), block()).cuda())
+    with mock.patch("wavelet.tape.entry.modules._MIN_LAYER_WORK", 0):
+        pair.compare(three_forwards)
+    pair.assert_only(DENSE, 6)
 
 
 @pytest.mark.parametrize("error", ["out of memory", "a read on the host"])

@@ -27,9 +27,7 @@ def test_blocks_run_packed_from_graphs(family, precision):
     assert pair.savings.computed < 0.8
 
 
-@pytest.mark.parametrize(
-    ("family", "cause"), [("mpnet", "one row for each"), ("deberta-v2", "from the host"), ("mixtral", "the block")]
-)
+@pytest.mark.parametrize(("family", "cause"), [("mpnet", "one row for each"), ("mixtral", "the block")])
 @on_each_gpu
 def test_other_blocks_are_right_and_say_why(family, cause):
     pair = Pair(model_of(family))
@@ -39,6 +37,27 @@ def test_other_blocks_are_right_and_say_why(family, cause):
     assert not pair.savings.programs
     assert all(cause in found for found in pair.savings.without_programs), pair.savings
     assert pair.savings.without_programs.total() == 4
+
+
+@pytest.mark.parametrize("family", ["mpnet", "deberta-v2", "gemma2"])
+@on_each_gpu
+def test_attention_with_a_bias_or_a_cap_gets_dense_graphs(family):
+    pair = Pair(model_of(family, dropout=0.2, lora=True))
+    for seed in 0, 1:
+        pair.step(batch_of(family, seed))
+    pair.assert_only(DENSE, 4)
+
+
+@on_each_gpu
+def test_hidden_states_that_were_asked_for_do_not_end_the_programs():
+    def with_hidden_states(model, batch):
+        outputs = model(**batch, output_hidden_states=True)
+        return outputs.loss + (outputs.hidden_states[1] * batch["attention_mask"][..., None]).square().mean()
+
+    pair = Pair(model_of("bert"))
+    pair.step(batch_of("bert", 0), with_hidden_states)
+    pair.step(batch_of("bert", 0))
+    pair.assert_only(PACKED, 4)
 
 
 @pytest.mark.parametrize("precision", ["float32", "bf16"])

@@ -1,6 +1,7 @@
 """Which blocks get programs, what the proof refuses, and that the user's compiler sees nothing of it."""
 
 import logging
+import random
 from unittest import mock
 
 import pytest
@@ -65,6 +66,34 @@ def test_a_block_that_cannot_be_traced_runs_its_python_once():
     ((cause, count),) = pair.savings.without_programs.items()
     assert count == 3
     assert cause.startswith("Dynamo cannot trace the block")
+
+
+EFFECTS = {
+    "a write": lambda block, hidden: hidden * block.count.add_(1),
+    "a write through data": lambda block, hidden: hidden * block.count.data.add_(1),
+    "statistics that it also reads": lambda block, hidden: (
+        block.count + F.batch_norm(hidden.flatten(0, 1), block.count, block.count * 0, training=True).view_as(hidden)
+    ),
+    "Python's generator": lambda _, hidden: hidden * random.uniform(1, 2),
+}
+
+
+@pytest.mark.parametrize("kind", EFFECTS)
+@on_each_gpu
+def test_an_effect_of_a_block_happens_once(kind):
+    def two_steps(model):
+        random.seed(0)
+        for _ in range(2):
+            masked_loss(model, batch_of("bert", 0)).backward()
+        return [*model.buffers(), torch.tensor(random.random())]
+
+    model = Tagger(EFFECTS[kind])
+    for block in model.blocks:
+        block.register_buffer("count", torch.ones(24).cuda())
+    pair = Pair(model)
+    pair.compare(two_steps)
+    assert not pair.savings.programs
+    assert all("writes to" in cause or "Python's random" in cause for cause in pair.savings.without_programs)
 
 
 @on_cuda

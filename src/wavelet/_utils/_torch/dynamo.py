@@ -104,6 +104,13 @@ def stores_tensors() -> bool:
     return any(issubclass(type(value), TensorVariable) for value in stored)
 
 
+def draws_in_python() -> bool:
+    """Whether the forward that is being traced calls Python's ``random``, which Dynamo repeats before the graph."""
+    from torch._dynamo.symbolic_convert import InstructionTranslator
+
+    return bool(InstructionTranslator.current_tx().output.random_calls)
+
+
 def may_compile() -> bool:
     """Whether nobody has turned the compiler off, or told it how to treat a new call."""
     return not torch._dynamo.config.disable and torch._dynamo.eval_frame._stance.stance == "default"

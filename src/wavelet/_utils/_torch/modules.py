@@ -62,6 +62,14 @@ def is_cache(kind: type) -> bool:
     return any(base.__name__ == "Cache" and base.__module__.startswith("transformers.") for base in kind.__mro__)
 
 
+def without_forward_hooks(stack: ExitStack, module: nn.Module, is_hidden: Callable[[Any], bool]) -> None:
+    """Take some of the hooks that follow a module's forward away, until ``stack`` closes."""
+    hooks = module._forward_hooks
+    if hooks and any(map(is_hidden, hooks.values())):
+        stack.callback(vars(module).__setitem__, "_forward_hooks", hooks)
+        vars(module)["_forward_hooks"] = type(hooks)((key, hook) for key, hook in hooks.items() if not is_hidden(hook))
+
+
 def noticing_module_calls(notice: Callable[[nn.Module], object]) -> AbstractContextManager[None]:
     """Call ``notice`` with each module that this thread calls outside of compiled code."""
     return _PATCH.reporting_to(notice)

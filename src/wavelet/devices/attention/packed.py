@@ -86,13 +86,14 @@ def _padded_bound(length: int) -> int:
 
 def dtype_of_attention(query: Tensor) -> torch.dtype:
     """Return the dtype in which torch attends here."""
-    is_cast = torch.is_autocast_enabled("cuda") and query.dtype != torch.float64
-    return torch.get_autocast_dtype("cuda") if is_cast else query.dtype
+    device_type = query.device.type
+    is_cast = torch.is_autocast_enabled(device_type) and query.dtype != torch.float64
+    return torch.get_autocast_dtype(device_type) if is_cast else query.dtype
 
 
 def can_use_flash(device: torch.device, dtype: torch.dtype, num_features: int) -> bool:
     """Whether flash attention takes heads of this dtype and size, and the user has not turned it off."""
-    if dtype not in (torch.float16, torch.bfloat16) or num_features not in _FLASH_FEATURES:
+    if device.type != "cuda" or dtype not in (torch.float16, torch.bfloat16) or num_features not in _FLASH_FEATURES:
         return False
     is_allowed = torch.backends.cuda.is_flash_attention_available() and torch.backends.cuda.flash_sdp_enabled()
     return is_allowed and torch.cuda.get_device_capability(device) >= _FLASH_MIN_CAPABILITY

@@ -38,11 +38,17 @@ class CheckpointedBlock:
 
     Args:
         is_reentrant: Whether its forward runs without a graph.
+
+    Attributes:
+        programs: For each repeated block that its forward has called, whether that ran as a program.
+        programs_to_repeat: Those that a recomputation has yet to call.
     """
 
     def __init__(self, *, is_reentrant: bool = False) -> None:
         self.is_reentrant = is_reentrant
         self.inputs: dict[Cell, BlockInput] = {}
+        self.programs: list[bool] = []
+        self.programs_to_repeat: Iterator[bool] = iter(())
         self._outer: CheckpointedBlock | None = here.block
         self._forward = here.forward
         self._may_pack = here.may_pack
@@ -67,7 +73,7 @@ class CheckpointedBlock:
         """Surround a recomputation, which continues the forward that the block was part of."""
         forward = self._forward
         tape = None if forward is None else Tape(forward, is_recomputation=True)
-        self._twins = {}
+        self._twins, self.programs_to_repeat = {}, iter(self.programs)
         try:
             with inside(forward, block=self, tape=tape, may_pack=may_pack and self._may_pack, **self._state):
                 yield

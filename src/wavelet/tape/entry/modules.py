@@ -30,7 +30,14 @@ from wavelet.tape.operators.call import OperatorCall
 from wavelet.tape.operators.dispatch import run_lazily
 from wavelet.tape.operators.rulebook import library_rule
 from wavelet.tape.programs.blocks import BlockCalls
-from wavelet.tape.programs.stacks import against_programs, may_have_attention_dropout, stacks_of
+from wavelet.tape.programs.libraries import WRITTEN_OUT_GELUS
+from wavelet.tape.programs.stacks import (
+    against_programs,
+    count_packed_forward,
+    is_due_on_cpu,
+    may_have_attention_dropout,
+    stacks_of,
+)
 from wavelet.tape.recording import aging
 from wavelet.tape.rules.operands import as_rows, leading_part
 
@@ -44,8 +51,6 @@ _MAX_FEATURES = 1024
 """An input whose last dimension is longer, such as a waveform, counts as several tokens."""
 _OBJECTS_PER_COLLECTION = 100_000
 """More than the tape of a model with a hundred layers has."""
-_WRITTEN_OUT_GELUS = frozenset({"NewGELUActivation", "FastGELUActivation", "AccurateGELUActivation"})
-"""These compute the approximation by tanh in eight operators, which keep four large tensors where torch's keeps one."""
 
 _TOO_SMALL = "the model and the batch are too small to gain"
 _NOT_ON_CPU = "the model is not on the CPU"
@@ -103,7 +108,7 @@ def _call_outermost(original: _Call, module: Any, claim: Claim, args: Any, kwarg
     against_packing = _against_packing(model, shows_all_tokens=shows_all_tokens)
     watches_attention = is_on_gpu and (not is_passive or may_have_attention_dropout(model, module))
     forward = ForwardPass(model, savings, is_passive=is_passive, watches_attention=watches_attention)
-    if is_on_gpu and not against_programs(model, module):
+    if not against_programs(model, module) if is_on_gpu else is_due_on_cpu(model, module):
         forward.programs = BlockCalls(stacks_of(model), against_packing)
     if here.block is None:
         aging.end_old_tapes(model)
@@ -115,6 +120,8 @@ def _call_outermost(original: _Call, module: Any, claim: Claim, args: Any, kwarg
         if forward.programs is not None:
             forward.programs.finish()
         forward.forget_masks()
+        if forward.has_lazy_layers and not is_on_gpu:
+            count_packed_forward(model, module)
         has_tokens = not all(tensor.dtype.is_floating_point for tensor in tensors)
         if not forward.has_lazy_layers and not is_passive and (has_tokens or forward.paused):
             savings.unskipped[against_packing or (_PAUSED if forward.paused else _NO_PADDING)] += 1
@@ -199,7 +206,7 @@ def _rule_for(kind: type) -> _Call:
         return _call_sharded
     if issubclass(kind, nn.TransformerEncoder):
         return _call_torchs_encoder
-    if kind.__module__ == "transformers.activations" and kind.__name__ in _WRITTEN_OUT_GELUS:
+    if kind.__module__ == "transformers.activations" and kind.__name__ in WRITTEN_OUT_GELUS:
         return _call_gelu
     # Transformers gives the experts of all its models one interface, whose decorator adds this method.
     if kind.__module__.startswith("transformers.") and hasattr(kind, "_apply_gate"):

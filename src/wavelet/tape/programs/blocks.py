@@ -1,7 +1,7 @@
 """Decides for each call of a repeated block whether a program runs in the place of its forward."""
 
-from collections.abc import Callable, Hashable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -18,13 +18,12 @@ from wavelet.tape.entry.mode import inside
 from wavelet.tape.forward import ForwardPass, here
 from wavelet.tape.lazy.substitute import Substitute
 from wavelet.tape.operators.arguments import find_arguments, map_arguments
-from wavelet.tape.programs.passes import StackPass
+from wavelet.tape.programs.libraries import CHECKPOINT, checkpoints_itself, without_idle_hooks
+from wavelet.tape.programs.on_cpu import run_on_cpu, tokens_on_cpu
+from wavelet.tape.programs.on_gpu import StackPass
 from wavelet.tape.programs.program import NoProgramError
 from wavelet.tape.programs.stacks import PATIENCE, Place, Stack, Stacks
 from wavelet.tape.programs.tracing import BlockCall
-
-_CHECKPOINT = "_gradient_checkpointing_func"
-"""The attribute through which a block of transformers checkpoints its forward."""
 
 _TOO_EARLY = "programs begin only in a longer run"
 _OTHER_STREAM = "the model does not run on the current GPU's default stream"
@@ -43,22 +42,20 @@ class BlockCalls:
     """
 
     def __init__(self, stacks: Stacks, obstacle: str) -> None:
-        self._places, self._obstacle = stacks.places, obstacle
+        self._stacks, self._obstacle = stacks, obstacle
         self._passes: dict[Stack, StackPass] = {}
-        self._had_program: dict[Hashable, bool] = {}
 
     def call(self, forward: ForwardPass, original: Any, module: nn.Module, args: Any, kwargs: Any) -> Any:
         """Call a module by torch's ``original``, but with a program in the place of a repeated block's forward."""
-        place = self._places.get(id(module))
+        place = self._stacks.places.get(id(module))
         if place is None or place.block() is not module:
             return original(module, *args, **kwargs)
         attributes = vars(module)
-        is_checkpointed = attributes.get("gradient_checkpointing") is True and _CHECKPOINT in attributes
-        if is_checkpointed and module.training and torch.is_grad_enabled() and here.block is None:
-            inside_checkpoint = partial(self._checkpoint, forward, place, module, attributes[_CHECKPOINT])
-            with _for_one_call(attributes, _CHECKPOINT, inside_checkpoint):
+        if checkpoints_itself(module) and torch.is_grad_enabled() and here.block is None:
+            inside_checkpoint = partial(self._checkpoint, forward, place, module, attributes[CHECKPOINT])
+            with _for_one_call(attributes, CHECKPOINT, inside_checkpoint):
                 return original(module, *args, **kwargs)
-        run = partial(self._run, forward, place, module, None)
+        run = partial(self._run_method, forward, place, module, None)
         if not has_any_hooks(module):
             return run(*args, **kwargs)
         with _for_one_call(attributes, "forward", run):  # so that torch runs the block's own hooks around it
@@ -76,34 +73,39 @@ class BlockCalls:
     ) -> Any:
         """Put the program inside a checkpoint that the block's forward makes, since Dynamo must not trace that."""
         if type(function) is partial and function.args == (block,):
-            function = partial(self._run, forward, place, block, function.func, **function.keywords)
+            function = partial(self._run_method, forward, place, block, function.func, **function.keywords)
         return checkpoint(function, *args)
 
-    def _run(
+    def _run_method(
         self, forward: ForwardPass, place: Place, block: nn.Module, method: Any, /, *args: Any, **kwargs: Any
     ) -> Any:
-        call = BlockCall(block, method, args, kwargs)
-        tensors = find_arguments((args, kwargs), Tensor)
-        if not tensors:
-            return call.run_plainly()
-        is_recomputation = is_in_backward()
-        key = id(block), tensors[0].shape
+        return self._run(forward, place, BlockCall(block, method, args, kwargs))
+
+    def _run(self, forward: ForwardPass, place: Place, call: BlockCall) -> Any:
+        tensors = find_arguments(call, Tensor)
         has_substitutes = any(isinstance(tensor, Substitute) for tensor in tensors)
+        checkpoint, is_recomputation = here.block, is_in_backward()
+        has_program = True
         try:
-            if here.forward is not forward:
+            if not tensors:
+                raise NoProgramError("the block gets no tensor")
+            if here.forward is not forward or (checkpoint is not None and not torch.is_grad_enabled()):
                 raise NoProgramError(_REENTRANT)
-            if is_recomputation and not self._had_program.get(key):
+            # A recomputation must save the tensors that its forward has saved.
+            if is_recomputation and (checkpoint is None or not next(checkpoint.programs_to_repeat, False)):
                 raise NoProgramError(_AS_IN_FORWARD)
-            with inside(None, is_idle=True):
-                result = self._run_program(forward, place, call, is_recomputation=is_recomputation)
-            self._had_program[key] = True
-            return result
+            hiding = without_idle_hooks(call.block) if has_any_hooks(call.block) else nullcontext()
+            with inside(None, is_idle=True), hiding:
+                return self._run_program(forward, place, call, is_recomputation=is_recomputation)
         except NoProgramError as refusal:
-            self._had_program[key] = False
+            has_program = False
             if not is_recomputation:
                 forward.savings.without_programs[str(refusal)] += 1
                 if forward.is_passive and has_substitutes and not place.stack.pause_cause():
                     place.stack.note_fallback(str(refusal))
+        finally:
+            if checkpoint is not None and not is_recomputation:
+                checkpoint.programs.append(has_program)
         if not forward.is_passive or has_substitutes:
             return call.run_plainly()
         here.is_idle = True  # nothing inside it will pack
@@ -123,8 +125,11 @@ class BlockCalls:
             stack_pass = self._pass_for(forward, place, call, lead)
             if obstacle := stack_pass.obstacle or stack.traces.refusal(call.block, place.number) or _obstacle_here():
                 raise NoProgramError(obstacle)
-        tokens = stack_pass.tokens_of(lead, place)
-        return stack.traces.call(call, place.number, partial(stack_pass.execute, place, tokens))
+        if lead.is_cpu:
+            execute = partial(run_on_cpu, forward, tokens_on_cpu(lead, place), is_recomputation=is_recomputation)
+        else:
+            execute = partial(stack_pass.execute, place, stack_pass.tokens_of(lead, place))
+        return stack.traces.call(call, place.number, execute)
 
     def _pass_for(self, forward: ForwardPass, place: Place, call: BlockCall, lead: Tensor) -> StackPass:
         stack = place.stack
@@ -134,15 +139,19 @@ class BlockCalls:
                 stack_pass.graphs.finish()
             stack_pass = self._passes[stack] = StackPass(forward, stack, lead)
             stack.num_calls += 1
-            patience = PATIENCE.calls_with_cache if call.has_cache else PATIENCE.calls_before_tracing
-            if self._obstacle or stack.num_calls <= patience:
-                stack_pass.obstacle = self._obstacle or _TOO_EARLY
-            elif cause := stack.pause_cause():
-                stack_pass.obstacle = cause
-            elif not lead.is_cuda or not is_on_default_stream(lead.device):
-                stack_pass.obstacle = _OTHER_STREAM
+            stack_pass.obstacle = self._obstacle or self._against_pass(stack, call, lead.device)
         stack_pass.last_number = place.number
         return stack_pass
+
+    def _against_pass(self, stack: Stack, call: BlockCall, device: torch.device) -> str:
+        if device.type == "cpu":
+            num_traces = stack.num_blocks if call.has_cache else 1
+            return _TOO_EARLY if self._stacks.num_packed_modules < num_traces * PATIENCE.modules_on_cpu else ""
+        if stack.num_calls <= (PATIENCE.calls_with_cache if call.has_cache else PATIENCE.calls_before_tracing):
+            return _TOO_EARLY
+        if device.type != "cuda" or not is_on_default_stream(device):
+            return _OTHER_STREAM
+        return stack.pause_cause()
 
 
 def _obstacle_here() -> str:

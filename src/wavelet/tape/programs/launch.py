@@ -96,13 +96,15 @@ class BlockLaunch:
     def recompute_gradients(self, gradients: Sequence[Tensor | None]) -> Gradients:
         """Return the gradients of the trained operands, by running the forward again as it was."""
         creates_graph = torch.is_grad_enabled()
-        with self.ambient.restored(), self.position.revisited():
-            held = iter(self.held.get())
+        with self.ambient.restored(), self.position.revisited(), self.held.as_in_forward() as tensors:
+            held = iter(tensors)
             written = self.body.written
             weights = [weight.clone() if place in written else next(held) for place, weight in enumerate(self.weights)]
             operands = [*(self.inputs if self._packing else held), *weights]
+            own = set(map(id, (*self.inputs, *self.weights)))
             for place in self.trained:  # the backward must stop here, also if one operand is computed from another
-                operands[place] = operands[place].view_as(operands[place])
+                if id(operands[place]) in own:
+                    operands[place] = operands[place].view_as(operands[place])
             outputs = self.compute(operands[: len(self.inputs)], operands[len(self.inputs) :])
         used = [place for place, gradient in enumerate(gradients) if gradient is not None]
         found = torch.autograd.grad(

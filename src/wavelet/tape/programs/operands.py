@@ -4,12 +4,15 @@ They are shared with lazy clones, so a write moves the tensor that is written to
 without a wait for the GPU. But CUDA graphs need their weights to stay, so `LiveOperands` moves the clones first.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from weakref import WeakSet
 
+import torch
 from torch import Tensor
 
-from wavelet._utils._torch.copy_on_write import address_of, end_sharing, lazy_clones_on_gpu
+from wavelet._utils._torch.copy_on_write import address_of, end_sharing, lazy_clones_on_gpu, storage_id_of
+from wavelet._utils._torch.tensors import version_of
 from wavelet.tape.recording.held import have_same_bits
 
 
@@ -24,6 +27,8 @@ class HeldOperands:
     def __init__(self, tensors: Sequence[Tensor], copies: list[Tensor]) -> None:
         self.tensors, self.copies = tensors, copies
         self.addresses = tuple(map(address_of, tensors))
+        self._versions = list(map(version_of, tensors))
+        self._storage_ids = list(map(storage_id_of, tensors))
         self.awaits_backward = False
         self._is_shared = True
 
@@ -37,11 +42,29 @@ class HeldOperands:
         """Whether all tensors are known to have their values and their addresses still."""
         return self._is_shared and tuple(map(address_of, self.tensors)) == self.addresses
 
-    def get(self) -> list[Tensor]:
-        """Return the tensors as they were. The gradient of one that has changed still reaches it."""
-        if self.are_untouched():
-            return list(self.tensors)
-        return [_as_it_was(tensor, copy) for tensor, copy in zip(self.tensors, self.copies, strict=True)]
+    @contextmanager
+    def as_in_forward(self) -> Iterator[list[Tensor]]:
+        """Yield the tensors as they were, and afterwards repeat on those what has been written to them since.
+
+        So a graph that is built meanwhile is in the state of the plain loop's: its backward reads the new values of
+        what it has saved, or raises torch's error. The gradient of a tensor that has changed still reaches it.
+        """
+        has_changed = [
+            version_of(tensor) != version or not _has_same_values(tensor, copy)
+            for tensor, copy, version in zip(self.tensors, self.copies, self._versions, strict=True)
+        ]
+        pairs = zip(self.tensors, self.copies, has_changed, strict=True)
+        operands = [_as_it_was(tensor, copy) if changed else tensor for tensor, copy, changed in pairs]
+        yield operands
+        for place, (tensor, operand) in enumerate(zip(self.tensors, operands, strict=True)):
+            if not has_changed[place] or operand.is_inference() or not _has_same_form(tensor, operand):
+                continue
+            if storage_id_of(tensor) == self._storage_ids[place]:
+                operand.data.copy_(tensor.detach())
+            else:  # other memory was assigned to ``.data``, which a saved view does not follow
+                operand.data = tensor.detach().clone()
+            if version_of(tensor) != self._versions[place]:
+                torch.autograd.graph.increment_version(operand)
 
     def copy_trained(self) -> None:
         """Give the clones of the trained tensors memory of their own."""
@@ -52,12 +75,21 @@ class HeldOperands:
                     end_sharing(copy)
 
 
+def _has_same_form(first: Tensor, second: Tensor) -> bool:
+    return (first.shape, first.dtype, first.device) == (second.shape, second.dtype, second.device)
+
+
+def _has_same_values(tensor: Tensor, copy: Tensor) -> bool:
+    return _has_same_form(tensor, copy) and (address_of(tensor) == address_of(copy) or have_same_bits(tensor, copy))
+
+
 def _as_it_was(tensor: Tensor, copy: Tensor) -> Tensor:
-    if (tensor.shape, tensor.dtype, tensor.device) != (copy.shape, copy.dtype, copy.device):
-        return copy
-    if address_of(tensor) == address_of(copy) or have_same_bits(tensor, copy):
-        return tensor
-    return copy + (tensor - tensor.detach()) if tensor.requires_grad else copy
+    """Return the old values in new memory, with a graph that leads to the tensor."""
+    if not tensor.requires_grad or not _has_same_form(tensor, copy):
+        return copy.clone()
+    operand = tensor.clone()
+    operand.data.copy_(copy)
+    return operand
 
 
 class LiveOperands:

@@ -1,25 +1,28 @@
-"""Turns a program into one on the rows of the real tokens.
-
-Its batch size and its length are symbols, so the same graph takes all rows as one long sample. Only its attention and
-its dropout are replaced, which get the bounds of the texts and the dropout masks as further inputs.
-"""
+"""A program on the rows of the real tokens: which inputs it takes as rows, and where it attends and drops."""
 
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, fx
+from torch.nn import functional as F
 
+from wavelet._utils._torch.cuda_graphs import unowned
 from wavelet._utils._torch.dynamo import example_of, expression_of
 from wavelet.devices.attention.function import Arguments
-from wavelet.devices.attention.packed import RANDOM_NUMBERS, Layout, Pattern, attend, can_use_flash
+from wavelet.devices.attention.packed import RANDOM_NUMBERS, Layout, Pattern, can_use_flash
 from wavelet.devices.graphs import RandomPosition
 from wavelet.tape.auditing import audit
 from wavelet.tape.errors import AuditError
-from wavelet.tape.kernels.packed_attention import attend_densely, is_self_attention, layout_of_rows
+from wavelet.tape.kernels.packed_attention import is_self_attention, layout_of_rows
+from wavelet.tape.lazy.parts import Packed
+from wavelet.tape.lazy.rows import LazyRows
+from wavelet.tape.lazy.strides import CONTIGUOUS
+from wavelet.tape.lazy.tensor import LazyTensor
 from wavelet.tape.lazy.tokens import RealTokens
 from wavelet.tape.programs import proof
-from wavelet.tape.programs.program import Body, NoProgramError, Program, examples_of
+from wavelet.tape.programs.program import Body, NoProgramError, Program, Replacing, examples_of
+from wavelet.tape.programs.rewriting import graph_for_gpu, graph_with_kernels, layer_arguments
 from wavelet.tape.recording.held import TensorMemo
 
 
@@ -27,10 +30,16 @@ class AttentionSite(NamedTuple):
     """A call of attention. ``mask`` is the place of its mask among the program's inputs, or None."""
 
     mask: int | None
-    is_causal: bool
-    dropout_p: float
+    example: Arguments
     dtype: torch.dtype
-    num_features: int
+
+
+class LayerSite(NamedTuple):
+    """A linear layer. ``weight`` is a place among the program's weights, or None if ``key`` identifies the layer."""
+
+    weight: int | None
+    key: torch.Size
+    work_per_token: int
 
 
 class DropoutSite(NamedTuple):
@@ -54,10 +63,11 @@ class PackedProgram:
     Attributes:
         row_inputs: The places of the inputs that have a row for each token, with the dimension of their positions.
         output_dims: The dimension of the positions in each output.
-        are_contiguous: Whether each output is contiguous in the plain loop.
-        body: Takes those rows, the dropout masks, the ``starts`` and the ``offsets`` of each attention's `Layout`, the
-            weights, and at last a tuple with each layout's `Pattern`. It returns rows.
-        work_per_token: The multiplications of its linear layers.
+        layers, attentions: Its linear layers and its calls of attention.
+        site_nodes: The nodes of its attention and of its dropout, in their order.
+        draws: Those of their sites that draw random numbers.
+        body: On a GPU, the result of `graph_for_gpu`.
+        with_kernels: On a CPU, the result of `graph_with_kernels`.
 
     Raises:
         NoProgramError: The proof or the self-test fails.
@@ -71,18 +81,26 @@ class PackedProgram:
         if program.dense.written or not weights:
             raise NoProgramError("the block normalizes over its batch")
         self.attentions = [_attention_site(program, node, given) for node, given in program.attentions]
-        if sum(bool(site.dropout_p) for site in self.attentions) > 1:  # a graph draws from one state
+        if sum(bool(site.example.dropout_p) for site in self.attentions) > 1:  # a graph draws from one state
             raise NoProgramError("the block has several attentions with dropout")
         masks = {site.mask for site in self.attentions}
         dims = [None if place in masks else self._position_dim(node) for place, node in enumerate(program.inputs)]
         self.row_inputs = [(place, dim) for place, dim in enumerate(dims) if dim is not None]
         self.output_dims = [self._position_dim(node) for node in program.outputs]
-        self.are_contiguous = [example_of(node).is_contiguous() for node in program.outputs]
+        self._intermediates = program.intermediates
+        self._are_contiguous = [example_of(node).is_contiguous() for node in program.outputs]
         inputs = self._small_batch(program, dims, weights[0].device)
-        self.work_per_token = proof.prove(program, inputs, dims, weights)
-        self._sites: list[DropoutSite | AttentionSite] = []
-        self.body = Body(self._on_rows(program, draws=True), ())
+        layers = proof.prove(program, inputs, dims, weights)
+        self.layers = [_layer(program, node, work) for node, work in layers.items()]
+        attentions = dict(zip(dict(program.attentions), self.attentions, strict=True))
+        self.site_nodes = [node for node in program.graph.nodes if node in attentions or proof.is_active_dropout(node)]
+        sites = [attentions.get(node) or _dropout_site(node) for node in self.site_nodes]
+        self.draws = [site for site in sites if isinstance(site, DropoutSite) or site.example.dropout_p]
         self._self_test(program, inputs, weights)
+        if lead.is_cuda:
+            self.body = Body(graph_for_gpu(program, self.row_inputs, self.output_dims, draws=True), ())
+        else:
+            self.with_kernels = graph_with_kernels(program, self.row_inputs, self.output_dims, layers).forward
 
     def layouts(
         self, memo: TensorMemo, inputs: Sequence[Any], tokens: RealTokens, grid: tuple[int, int], num_rows: int
@@ -91,8 +109,9 @@ class PackedProgram:
         layouts = []
         for site in self.attentions:
             mask = None if site.mask is None else inputs[site.mask]
-            uses_flash = can_use_flash(tokens.positions.device, site.dtype, site.num_features)
-            layout = layout_of_rows(memo, mask, tokens, grid, num_rows, is_causal=site.is_causal, uses_flash=uses_flash)
+            uses_flash = can_use_flash(tokens.positions.device, site.dtype, site.example.query.size(3))
+            is_causal = site.example.is_causal
+            layout = layout_of_rows(memo, mask, tokens, grid, num_rows, is_causal=is_causal, uses_flash=uses_flash)
             if layout is None:
                 raise NoProgramError("the attention mask does not divide the real tokens into texts")
             layouts.append(layout)
@@ -102,7 +121,7 @@ class PackedProgram:
         """Draw as the dense block would. The masks are torch's own for the padded batch, and so depend on no hint."""
         device = tokens.positions.device
         masks, position = [], None
-        for site in self._sites:
+        for site in self.draws:
             if isinstance(site, AttentionSite):
                 position = RandomPosition.reserve(device, RANDOM_NUMBERS)
             else:
@@ -133,55 +152,58 @@ class PackedProgram:
                 inputs.append(torch.rand(shape, generator=generator, device="cpu").to(device, example.dtype))
         return inputs
 
-    def _on_rows(self, program: Program, *, draws: bool) -> fx.GraphModule:
-        """Copy the program's graph for rows. Unless it ``draws``, its dropout is left out."""
-        graph, attentions = fx.Graph(), dict(program.attentions)
-        dropouts = [node for node in program.graph.nodes if draws and proof.is_active_dropout(node)]
-        rows = [graph.placeholder(f"rows_{place}") for place, _ in self.row_inputs]
-        masks = {node: graph.placeholder(f"kept_{node.name}") for node in dropouts}
-        bounds = {
-            node: [graph.placeholder(f"{kind}_{node.name}") for kind in ("starts", "offsets")] for node in attentions
-        }
-        copies: dict[fx.Node, Any] = {node: graph.node_copy(node) for node in program.weights}
-        patterns = graph.placeholder("patterns")
-        for node, (place, dim) in zip(rows, self.row_inputs, strict=True):
-            copies[program.inputs[place]] = graph.call_function(_as_one_sample, (node, dim))
-        for node in program.graph.nodes:
-            if node in attentions:
-                given, number = attentions[node], list(attentions).index(node)
-                heads = [copies[argument] for argument in given[:3]]
-                options = patterns, number, given.dropout_p * draws, given.scale
-                copies[node] = graph.call_function(_attend_one_sample, (heads, *bounds[node], *options))
-                self._sites += [self.attentions[number]] if draws and given.dropout_p else []
-            elif proof.is_active_dropout(node):
-                source, rate, _, _ = proof.dropout_arguments(*node.args, **node.kwargs)
-                copies[node] = copies[source]
-                if draws:
-                    copies[node] = graph.call_function(_drop, (copies[source], masks[node], rate))
-                    example = example_of(source)
-                    self._sites.append(DropoutSite(rate, example.dtype, tuple(map(expression_of, example.shape[2:]))))
-            elif node.op not in ("placeholder", "output"):
-                copies[node] = graph.node_copy(node, copies.__getitem__)
-        outputs = []
-        for node, dim in zip(program.outputs, self.output_dims, strict=True):
-            outputs.append(graph.call_function(_as_rows, (copies[node], dim)))
-            outputs[-1].meta.update(node.meta)
-        graph.output(tuple(outputs))
-        return fx.GraphModule({}, graph)
+    def parts(self, outputs: Sequence[Tensor], tokens: RealTokens, grid: tuple[int, int]) -> tuple[Packed, ...]:
+        """Return the rows that a call has computed as the parts of lazy tensors."""
+        parts = []
+        for rows, dim, is_contiguous in zip(outputs, self.output_dims, self._are_contiguous, strict=True):
+            shape = [grid[0], *rows.shape[1:]]
+            shape.insert(dim, grid[1])
+            parts.append(Packed(LazyRows(rows), tokens, (0, dim), shape, CONTIGUOUS if is_contiguous else None))
+        for number in self._intermediates:
+            parts[number].rows.bypass = "the gradient of a cache that a program has filled was asked for", "skip=False"
+        return tuple(parts)
 
     def _self_test(self, program: Program, inputs: Sequence[Tensor], weights: Sequence[Tensor]) -> None:
         """Compare the rows with the dense graph's results for the proof's batch, without dropout."""
         tokens = proof.real_tokens(weights[0].device)
         layouts = self.layouts(TensorMemo(), inputs, tokens, proof.GRID, tokens.count)
         rows = [tokens.pack(inputs[place], (0, dim), proof.GRID) for place, dim in self.row_inputs]
+        on_rows = graph_for_gpu(program, self.row_inputs, self.output_dims, draws=False)
+        attentions = dict(program.attentions)
+        plain = {node: _attend_plainly if node in attentions else _keep_all for node in self.site_nodes}
         with torch.no_grad():
-            found = self._on_rows(program, draws=False)(*rows, *tensors_of(layouts), *weights, patterns_of(layouts))
-            wanted = _WithoutDropout(program.dense.graph).run(*inputs, *weights)
+            found = on_rows(*rows, *tensors_of(layouts), *weights, patterns_of(layouts))
+            wanted = Replacing(program.dense.graph, plain).run(*inputs, *weights)
         for ours, dense, dim in zip(found, wanted, self.output_dims, strict=True):
             try:
                 audit.compare("a program", ours, tokens.pack(dense, (0, dim), proof.GRID), "skip=False")
             except AuditError:
                 raise NoProgramError("the block has other results on packed rows") from None
+
+
+def packed_of(program: Program, weights: Sequence[Tensor]) -> PackedProgram:
+    """Return a program's packed form, which is proved at its first use. Raises `NoProgramError` if it has none."""
+    if program.packed is None:
+        try:
+            program.packed = PackedProgram(program, list(map(unowned, weights)))
+        except NoProgramError as refusal:
+            program.packed = str(refusal)
+        except Exception as error:  # the graph has sizes that do not fit another batch
+            program.packed = f"the block fails on packed rows ({str(error).partition('\n')[0]})"
+    if isinstance(program.packed, str):
+        raise NoProgramError(program.packed)
+    packed: PackedProgram = program.packed
+    return packed
+
+
+def rows_of(tensor: Tensor, tokens: RealTokens, grid: tuple[int, int], dim: int) -> Tensor:
+    """Return the rows of an input that has its positions in this dimension."""
+    if type(tensor) is not LazyTensor:
+        return tokens.pack(tensor, (0, dim), grid)
+    rows = tensor.part.rows_for(tokens, (0, dim))
+    if rows is None:
+        raise NoProgramError("the block's inputs have different real tokens")
+    return rows.get()
 
 
 def tensors_of(layouts: Sequence[Layout]) -> list[Tensor]:
@@ -201,41 +223,24 @@ def _attention_site(program: Program, node: fx.Node, given: Arguments) -> Attent
     if not (mask is None or is_own_mask) or not is_self_attention(examples):
         raise NoProgramError("the block's attention has a bias, or reads other tokens")
     place = None if mask is None else program.inputs.index(mask)
-    return AttentionSite(place, given.is_causal, given.dropout_p, example_of(node).dtype, examples.query.size(3))
+    return AttentionSite(place, examples, example_of(node).dtype)
 
 
-class _WithoutDropout(fx.Interpreter):  # type: ignore[misc]
-    def run_node(self, node: fx.Node) -> Any:
-        args, kwargs = self.fetch_args_kwargs_from_env(node)
-        if proof.is_active_dropout(node):
-            return proof.dropout_arguments(*args, **kwargs)[0]
-        if node.target is attend_densely:
-            return attend_densely(**Arguments(*args, **kwargs)._replace(dropout_p=0.0)._asdict())
-        return super().run_node(node)
+def _dropout_site(node: fx.Node) -> DropoutSite:
+    source, rate, _, _ = proof.dropout_arguments(*node.args, **node.kwargs)
+    example = example_of(source)
+    return DropoutSite(rate, example.dtype, tuple(map(expression_of, example.shape[2:])))
 
 
-def _as_one_sample(rows: Tensor, dim: int) -> Tensor:
-    return rows.unsqueeze(0).movedim(1, dim)
+def _layer(program: Program, node: fx.Node, work_per_token: int) -> LayerSite:
+    weight = layer_arguments(node)[1]
+    place = program.weights.index(weight) if weight in program.weights else None
+    return LayerSite(place, example_of(weight).shape, work_per_token)
 
 
-def _as_rows(sample: Tensor, dim: int) -> Tensor:
-    return sample.movedim(dim, 1).squeeze(0).contiguous()
+def _attend_plainly(*args: Any, **kwargs: Any) -> Tensor:
+    return F.scaled_dot_product_attention(**Arguments(*args, **kwargs)._replace(dropout_p=0.0)._asdict())
 
 
-def _drop(sample: Tensor, kept: Tensor, rate: float) -> Tensor:
-    """Dropout's backward is the one kernel that masks and scales as its forward does."""
-    dropped: Tensor = torch.ops.aten.native_dropout_backward(sample, kept.unsqueeze(0), 1 / (1 - rate))
-    return dropped
-
-
-def _attend_one_sample(
-    heads: Sequence[Tensor],
-    starts: Tensor,
-    offsets: Tensor,
-    patterns: Sequence[Pattern],
-    number: int,
-    dropout_p: float,
-    scale: float | None,
-) -> Tensor:
-    rows = [sample.squeeze(0).transpose(0, 1) for sample in heads]
-    return _as_one_sample(attend(rows, Layout(starts, offsets, patterns[number]), dropout_p, scale), 2)
+def _keep_all(input: Tensor, *_: Any, **__: Any) -> Tensor:
+    return input

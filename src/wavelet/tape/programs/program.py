@@ -1,7 +1,7 @@
 """A block's traced graph, as a function of the block's inputs and weights."""
 
 import operator
-from collections.abc import Callable, Collection, Hashable, Sequence
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -16,8 +16,13 @@ from wavelet.devices.attention.function import Arguments
 from wavelet.tape.kernels.packed_attention import attend_densely, is_self_attention
 from wavelet.tape.savings import name_of
 
+_STATISTICS = "running_mean", "running_var"
 _MIN_BYTES = 2**21
 """A kernel that writes less takes about as long as one that writes this much."""
+
+
+_ON_NUMBERS = frozenset({"add", "sub", "mul", "truediv", "pow", "sqrt", "rsqrt", "log", "to", "float"})
+"""The operators with which a block may compute a constant on the host, such as the scale of its attention."""
 
 
 class NoProgramError(Exception):
@@ -88,15 +93,15 @@ class Program:
         self.inputs, self.weights = tensors[: len(input_places)], tensors[len(input_places) :]
         self.outputs = outputs_of(self.graph)
         self.ambient = Ambient.now()
-        _require_plain_operators(self.graph)
+        _fill_constants_on_device(self.graph)
+        _require_plain_operators(self.graph, example_of(self.inputs[0]).device)
         _require_new_outputs(tensors, self.outputs)
         written = [place for place, node in enumerate(self.weights) if _is_statistic(node)]
-        if any(version_of(example_of(node)) and not _is_statistic(node) for node in tensors):
-            raise NoProgramError("the block writes to an input or a weight")
+        _require_no_writes(self.graph, [node for node in tensors if not _is_statistic(node)])
         calls = self.graph.find_nodes(op="call_function", target=F.scaled_dot_product_attention)
         self.attentions = [(node, Arguments(*node.args, **node.kwargs)) for node in calls]
         for node, given in self.attentions:
-            if given.dropout_p and is_self_attention(examples_of(given)):
+            if given.dropout_p and example_of(node).is_cuda and is_self_attention(examples_of(given)):
                 node.target = attend_densely
         self.has_attention_dropout = any(node.target is attend_densely for node in calls)
         self.dense = Body(fx.GraphModule({}, self.graph), written)
@@ -117,19 +122,35 @@ class Program:
         return max(self.bytes_per_element * num_elements, self.num_kernels * _MIN_BYTES)
 
 
+class Replacing(fx.Interpreter):  # type: ignore[misc]
+    """Runs a graph with other functions for some of its nodes. None leaves a node as it is."""
+
+    def __init__(self, graph: fx.GraphModule, functions: Mapping[fx.Node, Callable[..., Any] | None]) -> None:
+        super().__init__(graph)
+        self.extra_traceback = False
+        self._functions = functions
+
+    def run_node(self, node: fx.Node) -> Any:
+        function = self._functions.get(node)
+        if function is None:
+            return super().run_node(node)
+        args, kwargs = self.fetch_args_kwargs_from_env(node)
+        return function(*args, **kwargs)
+
+
 def outputs_of(graph: fx.Graph) -> list[fx.Node]:
     """Return the nodes that a graph returns."""
     return list(graph.output_node().args[0])
 
 
 def examples_of(given: Arguments) -> Arguments:
-    """Return the arguments of a node of attention with fake tensors, whose sizes are those of the traced call."""
+    """Return the arguments of a node of attention with tensors without values, in the sizes of the traced call."""
 
     def with_traced_sizes(node: fx.Node) -> Any:
         example = example_of(node)
         if not isinstance(example, Tensor):
             raise NoProgramError("an option of the attention depends on the batch's size")
-        return torch.empty(traced_shape(example), dtype=example.dtype, device="meta")
+        return torch.empty((), dtype=example.dtype, device=example.device).expand(traced_shape(example))
 
     return Arguments(*fx.node.map_arg(tuple(given), with_traced_sizes))
 
@@ -159,26 +180,39 @@ def _with_tensors_alone(traced: fx.Graph, tensors: Sequence[fx.Node]) -> fx.Grap
     return graph
 
 
-def _require_plain_operators(graph: fx.Graph) -> None:
-    devices = set()
+def _fill_constants_on_device(graph: fx.Graph) -> None:
+    """Write ``torch.tensor(2.0)`` as ``torch.full((), 2.0)``, which needs no copy from the host."""
+    for node in graph.find_nodes(op="call_function", target=torch.tensor):
+        if len(node.args) == 1 and isinstance(node.args[0], (int, float)) and node.kwargs.keys() <= {"dtype", "device"}:
+            node.target, node.args = torch.full, ((), *node.args)
+
+
+def _require_plain_operators(graph: fx.Graph, device: torch.device) -> None:
+    host_constants: set[fx.Node] = set()
     for node in graph.nodes:
         is_opaque = node.op == "call_function" and not dynamo.is_operator_of_torch(node.target)
         if is_opaque or node.op in ("get_attr", "call_module"):
             raise NoProgramError("the block calls a custom function, a custom operator or a checkpoint")
         if dynamo.is_data_dependent(node):
             raise NoProgramError(f"the block reads a tensor on the host, in {name_of(node.target)}")
-        if _copies_from_host(node):
+        if device.type != "cpu" and _copies_from_host(node, host_constants):
             raise NoProgramError(f"the block sends values from the host, in {name_of(node.target)}")
         if isinstance(example := example_of(node), Tensor):
-            devices.add(example.device)
+            if example.device != device:  # a kernel takes a number on the host as an argument, which a graph freezes
+                is_made_here = node.target is torch.full or (
+                    node.all_input_nodes and name_of(node.target) in _ON_NUMBERS
+                )
+                if example.dim() or not is_made_here or not host_constants.issuperset(node.all_input_nodes):
+                    raise NoProgramError("the block computes on several devices")
+                host_constants.add(node)
             if example.layout is not torch.strided or example.is_nested or example.is_complex():
                 raise NoProgramError("the block computes with a sparse, nested or complex tensor")
-    if len(devices) > 1:
-        raise NoProgramError("the block computes on several devices")
 
 
-def _copies_from_host(node: fx.Node) -> bool:
+def _copies_from_host(node: fx.Node, host_constants: Collection[fx.Node]) -> bool:
     """Such a copy waits for the GPU, and so cannot be captured."""
+    if node.args and isinstance(node.args[0], fx.Node) and node.args[0] in host_constants:
+        return name_of(node.target) in ("to", "cuda", "type_as") and example_of(node).is_cuda
     if node.target in (torch.tensor, torch.as_tensor, "new_tensor"):
         return not isinstance(node.args[-1], fx.Node) and 0 not in traced_shape(example_of(node))
     if node.target not in (operator.getitem, operator.setitem):
@@ -195,12 +229,35 @@ def _require_new_outputs(tensors: Sequence[fx.Node], outputs: Sequence[fx.Node])
         raise NoProgramError("an output of the block is a view of an input or of another output")
 
 
+def _require_no_writes(graph: fx.Graph, tensors: Sequence[fx.Node]) -> None:
+    """An alias from ``.data`` counts its writes by itself, and the kernels of normalizations count none."""
+    memories = {memory_of(example_of(node)) for node in tensors}
+
+    def is_alias(node: fx.Node) -> bool:
+        return isinstance(example_of(node), Tensor) and memory_of(example_of(node)) in memories
+
+    for node in graph.nodes:
+        name = name_of(node.target) if node.op != "placeholder" else ""
+        is_normalization = "batch_norm" in name or "instance_norm" in name
+        is_known_to_read = node.target is F.batch_norm and _is_training(node) is False
+        statistics = [item for item in node.all_input_nodes if is_alias(item) and example_of(item).dim() == 1]
+        if node.target is F.batch_norm:
+            statistics = [item for item in statistics if item in (*node.args[1:3], *map(node.kwargs.get, _STATISTICS))]
+        updates = is_normalization and not is_known_to_read and statistics
+        if updates or (is_alias(node) and version_of(example_of(node))):
+            raise NoProgramError("the block writes to an input or a weight")
+
+
+def _is_training(batch_norm: fx.Node) -> Any:
+    return batch_norm.args[5] if len(batch_norm.args) > 5 else batch_norm.kwargs.get("training", False)
+
+
 def _is_statistic(node: fx.Node) -> bool:
     """Whether a weight is only BatchNorm's statistic or its counter, which no result reads while it is updated."""
 
     def is_update(user: fx.Node) -> bool:
         if user.target is F.batch_norm:
-            return node in user.args[1:3] and user.kwargs.get("training", user.args[5:6] == (True,)) is True
+            return node in user.args[1:3] and _is_training(user) is True
         return user.target == "add_" and user.args == (node, 1) and not user.users
 
     return bool(node.users) and all(map(is_update, node.users))

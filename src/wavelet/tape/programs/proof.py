@@ -14,7 +14,6 @@ from torch import Tensor, fx
 from torch.nn import functional as F
 
 from wavelet._utils._torch.dynamo import example_of, expression_of
-from wavelet.devices.graphs import RandomPosition
 from wavelet.tape.entry.mode import inside
 from wavelet.tape.forward import ForwardPass, ModelState, Switches
 from wavelet.tape.lazy.parts import Packed
@@ -43,8 +42,8 @@ def real_tokens(device: torch.device) -> RealTokens:
 
 def prove(
     program: Program, inputs: Sequence[Tensor | None], dims: Sequence[int | None], weights: Sequence[Tensor]
-) -> int:
-    """Return the multiplications of the linear layers for each token.
+) -> dict[fx.Node, int]:
+    """Return the nodes of the linear layers, with their multiplications for each token.
 
     Args:
         program: What is proved.
@@ -56,7 +55,9 @@ def prove(
         NoProgramError: The proof fails.
     """
     device = weights[0].device
-    tokens, position = real_tokens(device), RandomPosition.of(device)
+    tokens = real_tokens(device)
+    generator = torch.cuda.default_generators[device.index] if device.type == "cuda" else torch.default_generator
+    random_state = generator.get_state()
     forward = ForwardPass(ModelState(Switches(), 0.0, frozenset()), Savings())
     tape = _TapeOfProof(forward)
 
@@ -67,11 +68,17 @@ def prove(
         strides = CONTIGUOUS if len(dense) == GRID[0] else None
         return LazyTensor.of(Packed(rows, tokens, (0, dim), (GRID[0], *dense.shape[1:]), strides), tape)
 
-    with inside(None, is_idle=True, block=None, tape=None), torch.no_grad(), position.revisited():
-        _Proof(program, tokens).run(*map(as_lazy, inputs, dims), *weights)
-        if RandomPosition.of(device) != position:
-            raise NoProgramError("the block draws random numbers other than dropout's")
-    return forward.savings.plain_multiplications // tokens.size
+    proof = _Proof(program, tokens, forward.savings)
+    try:
+        with inside(None, is_idle=True, block=None, tape=None), torch.no_grad():
+            proof.run(*map(as_lazy, inputs, dims), *weights)
+    finally:
+        has_drawn = not torch.equal(generator.get_state(), random_state)
+        if has_drawn:
+            generator.set_state(random_state)
+    if has_drawn:
+        raise NoProgramError("the block draws random numbers other than dropout's")
+    return proof.layers
 
 
 def is_active_dropout(node: fx.Node) -> bool:
@@ -95,17 +102,22 @@ class _TapeOfProof(Tape):
 class _Proof(fx.Interpreter):  # type: ignore[misc]
     """Runs a graph on lazy tensors. Attention and dropout, which packing replaces, only pass their input on."""
 
-    def __init__(self, program: Program, tokens: RealTokens) -> None:
+    def __init__(self, program: Program, tokens: RealTokens, savings: Savings) -> None:
         super().__init__(program.dense.graph)
         self.extra_traceback = False
         self._tokens, self._attentions = tokens, dict(program.attentions)
+        self._savings = savings
+        self.layers: dict[fx.Node, int] = {}
 
     def run_node(self, node: fx.Node) -> Any:
         if node in self._attentions:
             return self._attend(node)
         if is_active_dropout(node):
             return self._drop(node)
+        before = self._savings.plain_multiplications
         result = super().run_node(node)
+        if work := self._savings.plain_multiplications - before:
+            self.layers[node] = work // self._tokens.size
         if node.op not in ("placeholder", "output"):
             self._check(node, result)
         return result

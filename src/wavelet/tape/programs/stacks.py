@@ -14,6 +14,7 @@ from wavelet._utils._torch.autograd import is_in_backward
 from wavelet._utils._torch.modules import child_table
 from wavelet.tape.forward import ModelState
 from wavelet.tape.hints.learning import layer_of
+from wavelet.tape.programs.libraries import has_written_out_gelu
 from wavelet.tape.programs.operands import LiveOperands
 from wavelet.tape.programs.recordings import Lanes
 from wavelet.tape.programs.tracing import Traces
@@ -26,6 +27,8 @@ class Patience:
     Attributes:
         calls_before_tracing: The calls of a stack. A trace takes a few seconds, and only a test ends this soon.
         calls_with_cache: The same for blocks that fill a cache, of which each needs a trace of its own.
+        modules_on_cpu: On a CPU, the calls of modules inside packed blocks. A program spares each about 50 µs, so that
+            a trace of three seconds is then under 3% of the run so far.
         repeats_of_shape: The calls with one shape, if that needs graphs of its own since it has no padding.
         bytes_before_fusing: The activations that a program has written. Inductor would have spared about three passes
             over them, which at 3 TB/s take as long as the ten seconds or more that it needs.
@@ -33,6 +36,7 @@ class Patience:
 
     calls_before_tracing: int = 20
     calls_with_cache: int = 200
+    modules_on_cpu: int = 150_000
     repeats_of_shape: int = 2
     bytes_before_fusing: float = 1e13
 
@@ -53,7 +57,7 @@ _IN_FUNCTION = "a custom function or a backward calls the model on the GPU"
 def as_long_run(*, fuses: bool = False) -> Iterator[None]:
     """Begin programs at the first call, for a check or a measurement. They are fused either at once or never."""
     before = dict(vars(PATIENCE))
-    vars(PATIENCE).update(vars(Patience(0, 0, 0, 0 if fuses else float("inf"))))
+    vars(PATIENCE).update(vars(Patience(0, 0, 0, 0, 0 if fuses else float("inf"))))
     try:
         yield
     finally:
@@ -105,6 +109,7 @@ class Place(NamedTuple):
     stack: Stack
     number: int
     layer: Hashable
+    has_written_out_gelu: bool
 
 
 class Stacks:
@@ -112,11 +117,14 @@ class Stacks:
 
     Attributes:
         places: By the ids of the blocks.
+        num_modules: How many modules all blocks have.
+        num_packed_modules: Their sum over the forwards on a CPU that have packed.
         modes: The values of ``training`` with which forwards have begun.
     """
 
     def __init__(self) -> None:
         self.places: dict[int, Place] = {}
+        self.num_modules = self.num_packed_modules = 0
         self.modes: set[bool] = set()
         self._has_blocks: weakref.WeakKeyDictionary[nn.Module, bool] = weakref.WeakKeyDictionary()
 
@@ -135,7 +143,9 @@ class Stacks:
             return
         stack = Stack(len(blocks))
         for number, block in enumerate(blocks):
-            self.places[id(block)] = Place(weakref.ref(block), stack, number, layer_of(next(block.parameters())))
+            layer = layer_of(next(block.parameters()))
+            self.places[id(block)] = Place(weakref.ref(block), stack, number, layer, has_written_out_gelu(block))
+            self.num_modules += len(list(block.modules()))
 
 
 def _repeated_blocks(module: nn.Module) -> Iterator[list[nn.Module]]:
@@ -164,13 +174,26 @@ def stacks_of(model: ModelState) -> Stacks:
 
 
 def against_programs(model: ModelState, root: nn.Module) -> str:
-    """Return why a forward on a GPU can have no programs."""
+    """Return why a forward can have no programs."""
     if not model.allows_programs:
         return _NOT_ALLOWED
     # A reentrant checkpoint must draw the same dropout masks in its forward and in its backward.
     if is_in_function() or is_in_backward():
         return _IN_FUNCTION
     return "" if stacks_of(model).has_blocks(root) else _NO_BLOCKS
+
+
+def is_due_on_cpu(model: ModelState, root: nn.Module) -> bool:
+    """Whether a model on a CPU has packed for long enough that its forward should look for programs."""
+    stacks = stacks_of(model)
+    return stacks.num_packed_modules >= PATIENCE.modules_on_cpu and not against_programs(model, root)
+
+
+def count_packed_forward(model: ModelState, root: nn.Module) -> None:
+    """Note a forward on a CPU that programs would have made cheaper."""
+    stacks = stacks_of(model)
+    if stacks.has_blocks(root):
+        stacks.num_packed_modules += stacks.num_modules
 
 
 def may_have_attention_dropout(model: ModelState, root: nn.Module) -> bool:

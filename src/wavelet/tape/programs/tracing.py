@@ -141,10 +141,10 @@ class Traces:
         try:
             self._guarded.trace(backend, *call)
         except _TracedError:
-            return causes[0] if causes else ""
+            return ""
         except Exception as error:
             headline = " ".join(str(error).split("\n")[0].split())[:_MAX_CAUSE]
-            return f"Dynamo cannot trace the block ({headline})"
+            return causes[0] if causes else f"Dynamo cannot trace the block ({headline})"
         return "the block has no operators"
 
 
@@ -156,28 +156,31 @@ def _compile(
     graph: fx.GraphModule,
     examples: Any,
 ) -> Callable[..., Any]:
-    """Dynamo's back end. It must return a function even for a graph that can be no program."""
+    """Dynamo's back end. It notes why it refuses a graph, since Dynamo wraps the error."""
     place_of = {id(example): place for place, example in enumerate(examples)}
     try:
         if input_ids[0] not in place_of:
             raise NoProgramError("the block does not compute with its first tensor")
+        if dynamo.draws_in_python():
+            raise NoProgramError("the block draws from Python's random generator")
         program = Program(graph, [place_of[key] for key in input_ids if key in place_of])
         # A single node could not tell the gradient of what was computed on the way. Asking for a cache's is an error.
         if not fills_cache and (dynamo.stores_tensors() or program.intermediates):
             raise NoProgramError("the block, or a hook inside it, stores a tensor or returns an intermediate result")
-        return partial(_execute, programs.setdefault(program.structure(), program))
     except NoProgramError as error:
         causes.append(str(error))
-        return partial(_execute, str(error))
+        raise
+    return partial(_execute, programs.setdefault(program.structure(), program))
 
 
-def _execute(program: Program | str, *arguments: Any) -> Sequence[Tensor]:
+def _execute(program: Program, *arguments: Any) -> Sequence[Tensor]:
     if _running.execute is None:
         raise _TracedError
-    if isinstance(program, str):
-        raise NoProgramError(program)
     inputs = [_running.lazies.get(id(arguments[place]), arguments[place]) for place in program.input_places]
-    return _running.execute(program, inputs, [arguments[place] for place in program.weight_places])
+    weights = [arguments[place] for place in program.weight_places]
+    if not {*map(type, weights)} <= {Tensor, nn.Parameter} or not {*map(type, inputs)} <= {Tensor, LazyTensor}:
+        raise NoProgramError("a weight or an input is a subclass of Tensor")
+    return _running.execute(program, inputs, weights)
 
 
 def _stand_in(stand_ins: dict[int, Tensor], tensor: Substitute) -> Tensor:

@@ -13,7 +13,7 @@ def whole_batch(savings: Savings) -> Schedule:
     skips = savings.computed < 1
     causes = [f"the padding was computed for {cause}" for cause in savings.replays]
     if not skips:
-        causes += [*savings.unskipped, *savings.without_programs]
+        causes += savings.unskipped or savings.without_programs
     if not savings.forwards:  # beside an optimized model, a small head is no loss
         causes += savings.unoptimized or [_NO_MODEL]
     reason = "; ".join(causes)

@@ -1,27 +1,23 @@
-"""Executes the programs of one pass through a stack: on packed rows if the batch has padding, and else densely."""
+"""Executes the programs of one pass through a GPU's stack: packed if the batch has padding, and else densely."""
 
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from wavelet._utils._torch.autograd import after_backward, current_backward
-from wavelet._utils._torch.cuda_graphs import unowned
 from wavelet._utils._torch.interception import saved_tensor_hooks
 from wavelet.devices.graphs import RandomPosition
 from wavelet.tape.forward import ForwardPass, here
 from wavelet.tape.kernels.packed_attention import may_pack_attention
-from wavelet.tape.lazy.parts import Packed
-from wavelet.tape.lazy.rows import LazyRows
-from wavelet.tape.lazy.strides import CONTIGUOUS
 from wavelet.tape.lazy.tensor import LazyTensor
 from wavelet.tape.lazy.tokens import RealTokens
 from wavelet.tape.operators.call import OperatorCall
 from wavelet.tape.programs.launch import BlockLaunch, Packing, RowBucket, as_one_node
 from wavelet.tape.programs.operands import HeldOperands
-from wavelet.tape.programs.packing import PackedProgram
+from wavelet.tape.programs.packing import PackedProgram, packed_of, rows_of
 from wavelet.tape.programs.program import Body, NoProgramError, Program
 from wavelet.tape.programs.recordings import Pass
 from wavelet.tape.programs.stacks import PATIENCE, Place, Stack
@@ -83,8 +79,6 @@ class StackPass:
         self, place: Place, tokens: RealTokens | None, program: Program, inputs: list[Tensor], weights: list[Tensor]
     ) -> Sequence[Tensor]:
         """Return a program's outputs. Raises `NoProgramError` before it has had any effect."""
-        if any(type(weight) not in (Tensor, nn.Parameter) for weight in weights):
-            raise NoProgramError("a weight is a subclass of Tensor")
         against_packing = _NO_PADDING
         if tokens is not None:
             try:
@@ -149,51 +143,33 @@ class StackPass:
         places = [place for place, tensor in enumerate(inputs) if type(tensor) is LazyTensor]
         replay = partial(_replay, program, held, places, launch.position)
         call = OperatorCall(replay, tuple(lazies), {}, lazies[0].tape if lazies else here.tape or Tape(forward))
-        call.count_layer(place.layer, tokens.size, packed.work_per_token).add(tokens.count, are_all=False)
+        work_per_token = sum(layer.work_per_token for layer in packed.layers)
+        call.count_layer(place.layer, tokens.size, work_per_token).add(tokens.count, are_all=False)
         if not lazies:
             aging.watch(call.tape)
             largest = max(range(len(weights)), key=lambda n: (weights[n].requires_grad, weights[n].numel()))
             call.tape.note_weight(HeldTensor(weights[largest], held.copies[largest]))
             if here.block is not None:
                 here.tape = call.tape
-        parts = []
-        for values, dim, is_contiguous in zip(outputs, packed.output_dims, packed.are_contiguous, strict=True):
-            shape = [grid[0], *values.shape[1:]]
-            shape.insert(dim, grid[1])
-            parts.append(Packed(LazyRows(values), tokens, (0, dim), shape, CONTIGUOUS if is_contiguous else None))
-        for number in program.intermediates:
-            parts[number].rows.bypass = "the gradient of a cache that a program has filled was asked for", "skip=False"
-        results: Sequence[Tensor] = call.result(tuple(parts))
+        results: Sequence[Tensor] = call.result(packed.parts(outputs, tokens, grid))
         return results
 
     def _packed(self, program: Program, weights: list[Tensor]) -> PackedProgram:
-        """Return the packed program, which is proved at its first use."""
-        if program.packed is None:
-            try:
-                program.packed = PackedProgram(program, list(map(unowned, weights)))
-            except NoProgramError as refusal:
-                program.packed = str(refusal)
-            except Exception as error:  # the graph has sizes that do not fit another batch
-                program.packed = f"the block fails on packed rows ({str(error).partition('\n')[0]})"
-        if isinstance(program.packed, str):
-            raise NoProgramError(program.packed)
-        packed: PackedProgram = program.packed
+        """Return the packed program, if its attention may have the packed kernel."""
+        packed = packed_of(program, weights)
         for site in packed.attentions:
-            if not may_pack_attention(self._forward.switches, site.dropout_p):
+            if not may_pack_attention(self._forward.switches, site.example.dropout_p):
                 raise NoProgramError("the fast attention or the fast dropout is turned off")
-            self._forward.model.has_attention_dropout |= bool(site.dropout_p)
-            if site.dropout_p and not self._forward.watches_attention:
+            self._forward.model.has_attention_dropout |= bool(site.example.dropout_p)
+            if site.example.dropout_p and not self._forward.watches_attention:
                 raise NoProgramError("the attention's dropout was turned on late")
         return packed
 
     def _rows_of(self, tensor: Tensor, tokens: RealTokens, grid: tuple[int, int], dim: int) -> Tensor:
-        if type(tensor) is LazyTensor:
-            rows = tensor.part.rows_for(tokens, (0, dim))
-            if rows is None:
-                raise NoProgramError("the block's inputs have different real tokens")
-            return rows.get()
-        pack = partial(tokens.pack, tensor, (0, dim), grid)
-        return pack() if tensor.requires_grad else self._forward.memo.get(tensor, (tokens, dim), pack)
+        """Pack an input. One that all blocks share, such as the rotations of the positions, is packed once."""
+        pack = partial(rows_of, tensor, tokens, grid, dim)
+        is_constant = type(tensor) is not LazyTensor and not tensor.requires_grad
+        return self._forward.memo.get(tensor, (tokens, dim), pack) if is_constant else pack()
 
     def _hold(self, tensors: list[Tensor]) -> HeldOperands:
         held = HeldOperands.of(tensors)
@@ -234,11 +210,10 @@ def _replay(
     program: Program, held: HeldOperands, places: Sequence[int], position: RandomPosition, *dense: Tensor
 ) -> Any:
     """Run a program on the true tensors of its lazy inputs, which have these ``places``, with the same dropout."""
-    operands = held.get()
-    weights, inputs = operands[: len(program.weights)], operands[len(program.weights) :]
-    for place, tensor in zip(places, dense, strict=True):
-        inputs.insert(place, tensor)
-    with position.revisited():
+    with held.as_in_forward() as operands, position.revisited():
+        weights, inputs = operands[: len(program.weights)], operands[len(program.weights) :]
+        for place, tensor in zip(places, dense, strict=True):
+            inputs.insert(place, tensor)
         return tuple(program.dense.graph.forward(*inputs, *weights))
 
 

@@ -1,0 +1,137 @@
+"""Copies a program's graph for the rows of the real tokens.
+
+Its batch size and its length are symbols, so the same graph takes all rows as one long sample. Only its attention and
+its dropout must be replaced.
+"""
+
+from collections.abc import Callable, Collection, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, fx
+from torch.nn import functional as F
+
+from wavelet.devices.attention.packed import Layout, Pattern, attend
+from wavelet.tape.programs.program import Program
+from wavelet.tape.programs.proof import dropout_arguments, is_active_dropout
+
+RowInputs = Sequence[tuple[int, int]]
+"""The places of the inputs that have a row for each token, with the dimension of their positions."""
+_Copies = dict[fx.Node, Any]
+
+
+def graph_for_gpu(
+    program: Program, row_inputs: RowInputs, output_dims: Sequence[int], *, draws: bool
+) -> fx.GraphModule:
+    """Return a graph whose arguments are all that a CUDA graph must be fed. Unless it ``draws``, it has no dropout.
+
+    It takes the rows, the dropout masks, the ``starts`` and the ``offsets`` of each attention's `Layout`, the weights,
+    and at last a tuple with each layout's `Pattern`.
+    """
+    graph, attentions = fx.Graph(), dict(program.attentions)
+    rows = [graph.placeholder(f"rows_{place}") for place, _ in row_inputs]
+    dropouts = [node for node in program.graph.nodes if draws and is_active_dropout(node)]
+    masks = {node: graph.placeholder(f"kept_{node.name}") for node in dropouts}
+    bounds = {node: [graph.placeholder(f"{kind}_{node.name}") for kind in ("starts", "offsets")] for node in attentions}
+    copies: _Copies = {node: graph.node_copy(node) for node in program.weights}
+    patterns = graph.placeholder("patterns")
+
+    def replacement(node: fx.Node) -> fx.Node | None:
+        if node in attentions:
+            given, number = attentions[node], list(attentions).index(node)
+            heads = graph.call_function(_as_rows_of_heads, tuple(copies[argument] for argument in given[:3]))
+            options = patterns, number, given.dropout_p if draws else 0.0, given.scale
+            return graph.call_function(
+                _as_one_sample, (graph.call_function(_attend, (heads, *bounds[node], *options)), 2)
+            )
+        if not is_active_dropout(node):
+            return None
+        source, rate, _, _ = dropout_arguments(*node.args, **node.kwargs)
+        return graph.call_function(_drop, (copies[source], masks[node], rate)) if draws else copies[source]
+
+    return _completed(graph, program, copies, zip(rows, row_inputs, strict=True), output_dims, replacement)
+
+
+def graph_with_kernels(
+    program: Program, row_inputs: RowInputs, output_dims: Sequence[int], layers: Collection[fx.Node]
+) -> fx.GraphModule:
+    """Return a graph that takes the rows, the weights, and the `wavelet.tape.programs.on_cpu.CpuKernels` to call."""
+    graph, attentions = fx.Graph(), dict(program.attentions)
+    rows = [graph.placeholder(f"rows_{place}") for place, _ in row_inputs]
+    copies: _Copies = {node: graph.node_copy(node) for node in program.weights}
+    kernels = graph.placeholder("kernels")
+
+    def replacement(node: fx.Node) -> fx.Node | None:
+        if node in layers:
+            return graph.call_method("multiply", (kernels, *fx.node.map_arg(layer_arguments(node), copies.__getitem__)))
+        if node in attentions:
+            heads = graph.call_function(_as_rows_of_heads, tuple(copies[argument] for argument in attentions[node][:3]))
+            output = graph.call_method("attend", (kernels, heads, list(attentions).index(node)))
+            return graph.call_function(_as_one_sample, (output, 2))
+        if not is_active_dropout(node):
+            return None
+        source, rate, _, _ = dropout_arguments(*node.args, **node.kwargs)
+        return graph.call_method("drop", (kernels, copies[source], rate))
+
+    return _completed(graph, program, copies, zip(rows, row_inputs, strict=True), output_dims, replacement)
+
+
+def layer_arguments(node: fx.Node) -> tuple[Any, Any, Any, bool]:
+    """Return a linear layer's input, weight and bias, and whether it transposes the weight."""
+    if node.target is F.linear:
+        given = dict(zip(("input", "weight", "bias"), node.args, strict=False), **node.kwargs)
+        return given["input"], given["weight"], given.get("bias"), True
+    *bias, input, weight = node.args
+    return input, weight, bias[0] if bias else None, False
+
+
+def _completed(
+    graph: fx.Graph,
+    program: Program,
+    copies: _Copies,
+    inputs: Any,
+    output_dims: Sequence[int],
+    replacement: Callable[[fx.Node], fx.Node | None],
+) -> fx.GraphModule:
+    """Add a program's operators to a graph that has its placeholders. ``inputs`` pairs those of rows with theirs."""
+    for rows, (place, dim) in inputs:
+        copies[program.inputs[place]] = graph.call_function(_as_one_sample, (rows, dim))
+    for node in program.graph.nodes:
+        if node.op not in ("placeholder", "output"):
+            copies[node] = replacement(node) or graph.node_copy(node, copies.__getitem__)
+    outputs = []
+    for node, dim in zip(program.outputs, output_dims, strict=True):
+        outputs.append(graph.call_function(_as_rows, (copies[node], dim)))
+        outputs[-1].meta.update(node.meta)
+    graph.output(tuple(outputs))
+    return fx.GraphModule({}, graph)
+
+
+def _as_one_sample(rows: Tensor, dim: int) -> Tensor:
+    return rows.unsqueeze(0).movedim(1, dim)
+
+
+def _as_rows(sample: Tensor, dim: int) -> Tensor:
+    return sample.movedim(dim, 1).squeeze(0).contiguous()
+
+
+def _as_rows_of_heads(*heads: Tensor) -> list[Tensor]:
+    return [sample.squeeze(0).transpose(0, 1) for sample in heads]
+
+
+def _drop(sample: Tensor, kept: Tensor, rate: float) -> Tensor:
+    """Dropout's backward is the one kernel that masks and scales as its forward does."""
+    dropped: Tensor = torch.ops.aten.native_dropout_backward(sample, kept.unsqueeze(0), 1 / (1 - rate))
+    return dropped
+
+
+def _attend(
+    heads: Sequence[Tensor],
+    starts: Tensor,
+    offsets: Tensor,
+    patterns: Sequence[Pattern],
+    number: int,
+    dropout_p: float,
+    scale: float | None,
+) -> Tensor:
+    return attend(heads, Layout(starts, offsets, patterns[number]), dropout_p, scale)
