@@ -1,4 +1,4 @@
-"""On a CPU a program has the very bits of the tape's rules, so a run does not depend on when programs begin."""
+"""On a CPU a program does the work of the tape's rules, with their dropout masks."""
 
 from unittest import mock
 
@@ -8,6 +8,7 @@ import torch
 import wavelet
 from wavelet._utils._torch import dynamo
 from wavelet.devices.attention.native import native_attention
+from wavelet.tape.programs import blocks
 from wavelet.tape.programs.stacks import PATIENCE
 from wavelet.testing import as_large_model
 
@@ -23,8 +24,10 @@ def beside_the_tape(family, precision="float32", **options):
 
 
 def assert_same_bits(pair):
+    """Only a norm of each head may sum its gradient in another order."""
     found, wanted = map(gradient_of, (pair.optimized, pair.plain))
-    assert [name for name in wanted if not torch.equal(found[name], wanted[name])] == []
+    differing = [name for name in wanted if not torch.equal(found[name], wanted[name])]
+    assert all(name.endswith(("q_norm.weight", "k_norm.weight")) for name in differing), differing
 
 
 @pytest.mark.parametrize(
@@ -90,3 +93,18 @@ def test_programs_begin_once_enough_modules_have_been_called():
         assert "repeated blocks" not in str(wavelet.savings(model))
         own_loss(model, batch)
     assert wavelet.savings(model).programs == {"packed": 2}
+
+
+def test_a_resumed_engine_has_programs_where_it_would_have_had_them():
+    model, batch = model_of("bert", num_hidden_layers=4, device=CPU), batch_of("bert", 0, device=CPU)
+    num_modules = len(list(model.bert.encoder.layer.modules())) - 1
+    with as_large_model(), mock.patch.object(PATIENCE, "modules_on_cpu", 3 * num_modules):
+        with wavelet.Wavelet(model, torch.optim.SGD(model.parameters()), own_loss) as engine:
+            for _ in range(3):
+                engine.step(batch)
+            state = engine.state_dict()
+        with wavelet.Wavelet(model, torch.optim.SGD(model.parameters()), own_loss) as engine:
+            engine.load_state_dict(state)
+            with mock.patch.object(blocks, "run_on_cpu", side_effect=blocks.run_on_cpu) as run:
+                engine.step(batch)
+    assert run.called

@@ -33,7 +33,6 @@ from wavelet.tape.programs.blocks import BlockCalls
 from wavelet.tape.programs.libraries import WRITTEN_OUT_GELUS
 from wavelet.tape.programs.stacks import (
     against_programs,
-    count_packed_forward,
     is_due_on_cpu,
     may_have_attention_dropout,
     stacks_of,
@@ -108,7 +107,7 @@ def _call_outermost(original: _Call, module: Any, claim: Claim, args: Any, kwarg
     against_packing = _against_packing(model, shows_all_tokens=shows_all_tokens)
     watches_attention = is_on_gpu and (not is_passive or may_have_attention_dropout(model, module))
     forward = ForwardPass(model, savings, is_passive=is_passive, watches_attention=watches_attention)
-    if not against_programs(model, module) if is_on_gpu else is_due_on_cpu(model, module):
+    if not against_programs(model, module) if is_on_gpu else is_due_on_cpu(forward, module):
         forward.programs = BlockCalls(stacks_of(model), against_packing)
     if here.block is None:
         aging.end_old_tapes(model)
@@ -120,8 +119,6 @@ def _call_outermost(original: _Call, module: Any, claim: Claim, args: Any, kwarg
         if forward.programs is not None:
             forward.programs.finish()
         forward.forget_masks()
-        if forward.has_lazy_layers and not is_on_gpu:
-            count_packed_forward(model, module)
         has_tokens = not all(tensor.dtype.is_floating_point for tensor in tensors)
         if not forward.has_lazy_layers and not is_passive and (has_tokens or forward.paused):
             savings.unskipped[against_packing or (_PAUSED if forward.paused else _NO_PADDING)] += 1

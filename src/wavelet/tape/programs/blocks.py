@@ -22,7 +22,7 @@ from wavelet.tape.programs.libraries import CHECKPOINT, checkpoints_itself, with
 from wavelet.tape.programs.on_cpu import run_on_cpu, tokens_on_cpu
 from wavelet.tape.programs.on_gpu import StackPass
 from wavelet.tape.programs.program import NoProgramError
-from wavelet.tape.programs.stacks import PATIENCE, Place, Stack, Stacks
+from wavelet.tape.programs.stacks import PATIENCE, Place, Stack, Stacks, has_repaid_on_cpu
 from wavelet.tape.programs.tracing import BlockCall
 
 _TOO_EARLY = "programs begin only in a longer run"
@@ -139,14 +139,13 @@ class BlockCalls:
                 stack_pass.graphs.finish()
             stack_pass = self._passes[stack] = StackPass(forward, stack, lead)
             stack.num_calls += 1
-            stack_pass.obstacle = self._obstacle or self._against_pass(stack, call, lead.device)
+            stack_pass.obstacle = self._obstacle or self._against_pass(forward, stack, call, lead.device)
         stack_pass.last_number = place.number
         return stack_pass
 
-    def _against_pass(self, stack: Stack, call: BlockCall, device: torch.device) -> str:
+    def _against_pass(self, forward: ForwardPass, stack: Stack, call: BlockCall, device: torch.device) -> str:
         if device.type == "cpu":
-            num_traces = stack.num_blocks if call.has_cache else 1
-            return _TOO_EARLY if self._stacks.num_packed_modules < num_traces * PATIENCE.modules_on_cpu else ""
+            return "" if has_repaid_on_cpu(forward, stack.num_blocks if call.has_cache else 1) else _TOO_EARLY
         if stack.num_calls <= (PATIENCE.calls_with_cache if call.has_cache else PATIENCE.calls_before_tracing):
             return _TOO_EARLY
         if device.type != "cuda" or not is_on_default_stream(device):

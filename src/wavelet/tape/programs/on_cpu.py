@@ -1,7 +1,7 @@
-"""Executes a packed program on a CPU, with the kernels and the bits that the tape's rules would have.
+"""Executes a packed program on a CPU, with the kernels and the dropout masks that the tape's rules would have.
 
-A program spares the rules' Python, and nothing else. So a block stays on the tape wherever that could do less, or could
-round otherwise: where the packing begins, and where a layer may wait for the rows that are needed.
+A program spares the rules' Python, and nothing else. So a block stays on the tape where a layer may wait for the rows
+that are needed. So does the one in which the packing begins, which would often need a trace of its own.
 """
 
 from collections.abc import Callable, Sequence

@@ -12,7 +12,7 @@ from torch import nn
 from wavelet._utils._torch.ambient import is_in_function
 from wavelet._utils._torch.autograd import is_in_backward
 from wavelet._utils._torch.modules import child_table
-from wavelet.tape.forward import ModelState
+from wavelet.tape.forward import ForwardPass, ModelState
 from wavelet.tape.hints.learning import layer_of
 from wavelet.tape.programs.libraries import has_written_out_gelu
 from wavelet.tape.programs.operands import LiveOperands
@@ -27,7 +27,7 @@ class Patience:
     Attributes:
         calls_before_tracing: The calls of a stack. A trace takes a few seconds, and only a test ends this soon.
         calls_with_cache: The same for blocks that fill a cache, of which each needs a trace of its own.
-        modules_on_cpu: On a CPU, the calls of modules inside packed blocks. A program spares each about 50 µs, so that
+        modules_on_cpu: On a CPU, the calls of modules inside the blocks. A program spares each about 50 µs, so that
             a trace of three seconds is then under 3% of the run so far.
         repeats_of_shape: The calls with one shape, if that needs graphs of its own since it has no padding.
         bytes_before_fusing: The activations that a program has written. Inductor would have spared about three passes
@@ -118,13 +118,12 @@ class Stacks:
     Attributes:
         places: By the ids of the blocks.
         num_modules: How many modules all blocks have.
-        num_packed_modules: Their sum over the forwards on a CPU that have packed.
         modes: The values of ``training`` with which forwards have begun.
     """
 
     def __init__(self) -> None:
         self.places: dict[int, Place] = {}
-        self.num_modules = self.num_packed_modules = 0
+        self.num_modules = 0
         self.modes: set[bool] = set()
         self._has_blocks: weakref.WeakKeyDictionary[nn.Module, bool] = weakref.WeakKeyDictionary()
 
@@ -183,17 +182,19 @@ def against_programs(model: ModelState, root: nn.Module) -> str:
     return "" if stacks_of(model).has_blocks(root) else _NO_BLOCKS
 
 
-def is_due_on_cpu(model: ModelState, root: nn.Module) -> bool:
-    """Whether a model on a CPU has packed for long enough that its forward should look for programs."""
-    stacks = stacks_of(model)
-    return stacks.num_packed_modules >= PATIENCE.modules_on_cpu and not against_programs(model, root)
+def is_due_on_cpu(forward: ForwardPass, root: nn.Module) -> bool:
+    """Whether a model on a CPU has packed for long enough to repay some traces.
+
+    Only the hints count, which an engine saves, so a resumed run begins its programs where it would have.
+    """
+    if not forward.experience.needing_all_rows or against_programs(forward.model, root):
+        return False
+    return has_repaid_on_cpu(forward, 1)
 
 
-def count_packed_forward(model: ModelState, root: nn.Module) -> None:
-    """Note a forward on a CPU that programs would have made cheaper."""
-    stacks = stacks_of(model)
-    if stacks.has_blocks(root):
-        stacks.num_packed_modules += stacks.num_modules
+def has_repaid_on_cpu(forward: ForwardPass, num_traces: int) -> bool:
+    """Whether programs would by now have spared a model on a CPU much more time than so many traces take."""
+    return forward.number * stacks_of(forward.model).num_modules >= num_traces * PATIENCE.modules_on_cpu
 
 
 def may_have_attention_dropout(model: ModelState, root: nn.Module) -> bool:
