@@ -1,6 +1,6 @@
 """What `wavelet.optimize` costs where it cannot gain, its host time, and its memory over a long run.
 
-python benchmarks/overhead/optimize/run.py [DATA] [--cases reads-padding tiny host-time memory]
+python benchmarks/overhead/optimize/run.py [DATA] [--cases reads-padding tiny host-time programs memory]
 
 DATA holds the data files of the text jobs. Without it, the script prints the stored results. The plain loop and the
 optimized one take turns step by step in one process, on the same batches.
@@ -23,6 +23,7 @@ from torch import Tensor, nn
 
 import wavelet
 from wavelet.jobs import FineTuning, load
+from wavelet.tape.programs.stacks import as_long_run
 from wavelet.testing import as_large_model
 from wavelet.tools.bench.scripts import print_markdown
 
@@ -32,6 +33,8 @@ from helpers import harness
 
 Loss = Callable[[nn.Module, Any], Tensor]
 NUM_STEPS, NUM_LONG_STEPS = 100, 3000
+NUM_PROGRAM_STEPS = 25
+"""Too few for the first model to begin programs by itself."""
 WORDS = 1000
 RESULTS = Path(__file__).with_name("results.json")
 
@@ -54,7 +57,10 @@ def time_over_plain(model: nn.Module, loss: Loss, batches: Iterable[Any], **swit
     plain, optimized = stepper(copy.deepcopy(model), loss), stepper(wavelet.optimize(model, **switches), loss)
     first, *others = batches
     stepper(wavelet.optimize(copy.deepcopy(model)), loss)(first)  # loads the kernels, and torch's own lazy imports
-    pairs = [(plain(batch), optimized(batch)) for batch in (first, *others)]
+    return ratios_of([(plain(batch), optimized(batch)) for batch in (first, *others)])
+
+
+def ratios_of(pairs: list[tuple[float, float]]) -> dict[str, float]:
     total = sum(ours for _, ours in pairs) / sum(theirs for theirs, _ in pairs)
     return {"total": total, "median": statistics.median(ours / theirs for theirs, ours in pairs)}
 
@@ -110,6 +116,21 @@ def host_time(_: Path) -> dict[str, Any]:
         }
 
 
+def programs(data: Path) -> dict[str, Any]:
+    """Time programs from the first step on, which includes their trace, over the tape without them."""
+    found = {}
+    for name, title in ("minilm", "MiniLM"), ("lora", "SmolLM2-135M with LoRA"):
+        job = load(name, seed=0, fine_tuning=FineTuning(str(data)))
+        on_tape, with_programs = (stepper(wavelet.optimize(copy.deepcopy(job.model)), job.loss) for _ in range(2))
+        pairs = []
+        for batch in itertools.islice(job.loader, NUM_PROGRAM_STEPS):
+            theirs = on_tape(batch)
+            with as_long_run():
+                pairs.append((theirs, with_programs(batch)))
+        found[title] = ratios_of(pairs)
+    return found
+
+
 def memory(_: Path) -> dict[str, Any]:
     """Return the resident MiB early, halfway and at the end of a run whose loop keeps its last outputs."""
     model, kept, resident = wavelet.optimize(language_model("llama", 128, 2)), {}, []
@@ -128,7 +149,7 @@ def memory(_: Path) -> dict[str, Any]:
     return {"resident_mib": resident, "replays": savings.replays.total(), "computed": savings.computed}
 
 
-CASES = {"reads-padding": reads_padding, "tiny": tiny, "host-time": host_time, "memory": memory}
+CASES = {"reads-padding": reads_padding, "tiny": tiny, "host-time": host_time, "programs": programs, "memory": memory}
 
 
 def main() -> None:
@@ -142,13 +163,15 @@ def main() -> None:
         torch.manual_seed(0)
         harness.store_case(given.json, case, {"found": CASES[case](given.data)})
     stored = {name: case["found"] for name, case in harness.read_cases(given.json).items()}
-    long_run = stored.pop("memory", None)
+    long_run, of_programs = stored.pop("memory", None), stored.pop("programs", {})
     rows = [
         [name, f"{ratios['total']:.2f}", f"{ratios['median']:.2f}"]
         for found in stored.values()
         for name, ratios in found.items()
     ]
     print_markdown("Time over the plain loop's", ["Model", f"{NUM_STEPS} steps", "Median step"], rows)
+    rows = [[name, f"{ratios['total']:.2f}", f"{ratios['median']:.2f}"] for name, ratios in of_programs.items()]
+    print_markdown("Time with programs over the tape's", ["Model", f"{NUM_PROGRAM_STEPS} steps", "Median step"], rows)
     if long_run:
         print(f"Resident MiB after {NUM_STEPS}, {NUM_LONG_STEPS // 2} and {NUM_LONG_STEPS} steps: {long_run}")
 

@@ -27,8 +27,8 @@ class Patience:
     Attributes:
         calls_before_tracing: The calls of a stack. A trace takes a few seconds, and only a test ends this soon.
         calls_with_cache: The same for blocks that fill a cache, of which each needs a trace of its own.
-        modules_on_cpu: On a CPU, the calls of modules inside the blocks. A program spares each about 50 µs, so that
-            a trace of three seconds is then under 3% of the run so far.
+        modules_on_cpu: On a CPU, the calls of modules inside the blocks. With pretrained models each takes 1 to 4 ms
+            on two cores, so a trace of three seconds is then at most 3% of the run so far.
         repeats_of_shape: The calls with one shape, if that needs graphs of its own since it has no padding.
         bytes_before_fusing: The activations that a program has written. Inductor would have spared about three passes
             over them, which at 3 TB/s take as long as the ten seconds or more that it needs.
@@ -36,7 +36,7 @@ class Patience:
 
     calls_before_tracing: int = 20
     calls_with_cache: int = 200
-    modules_on_cpu: int = 150_000
+    modules_on_cpu: int = 75_000
     repeats_of_shape: int = 2
     bytes_before_fusing: float = 1e13
 
