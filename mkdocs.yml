@@ -31,6 +31,7 @@ nav:
 - Reference:
   - Schedules: schedules.md
   - Skipping tokens: skipping.md
+  - Programs: programs.md
   - Models: models.md
   - Command line: jobs.md
   - API reference: api.md

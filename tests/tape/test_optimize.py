@@ -169,10 +169,13 @@ def test_generation_gives_torchs_tokens():
     assert_same(program, llama, replays=False)
 
 
-def test_attention_weights_that_are_asked_for_have_their_gradient():
+@pytest.mark.parametrize("place", ["call", "configuration"])
+def test_attention_weights_that_are_asked_for_have_their_gradient(place):
     def program(model):
-        outputs = model(IDS, MASK, output_attentions=True)
-        return torch.autograd.grad(outputs.logits.sum(), outputs.attentions), model(IDS, MASK).logits
+        model.config.output_attentions = place == "configuration"
+        outputs = model(IDS, MASK, **({"output_attentions": True} if place == "call" else {}))
+        gradients = torch.autograd.grad(outputs.logits.sum(), outputs.attentions)
+        return gradients, model(IDS, MASK, output_attentions=False).logits
 
     assert_same(program, lambda: bert(attn_implementation="eager"), replays=False)
 

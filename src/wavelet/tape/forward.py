@@ -9,6 +9,7 @@ import torch
 
 from wavelet._utils._torch.ambient import has_usual_dispatch
 from wavelet._utils._torch.lookups import finish_updates
+from wavelet._utils._torch.tensors import has_expanded_weight
 from wavelet.tape.hints.learning import Experience
 from wavelet.tape.recording.held import HeldTensor, TensorMemo
 from wavelet.tape.savings import Savings
@@ -103,7 +104,7 @@ class ForwardPass:
     def run(self, func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Run an operator on ordinary tensors, by the first handler that takes it, or else by torch."""
         handlers = _HANDLERS.get(func)
-        if handlers is not None and has_usual_dispatch():
+        if handlers is not None and has_usual_dispatch() and not has_expanded_weight(args):
             finish_updates(args)  # so that the operator takes the same rule now as in a recomputation
             for handler in handlers:
                 if (result := handler(self, func, args, kwargs)) is not None:

@@ -13,6 +13,7 @@ from torch import nn
 
 from wavelet._utils._torch.boundaries import Interceptors
 from wavelet._utils._torch.copy_on_write import end_sharing, make_resizing_safe
+from wavelet._utils._torch.interception import without_modes
 from wavelet._utils._torch.patches import Patch
 from wavelet.tape.boundaries import checkpointing, interceptors
 from wavelet.tape.entry import modules
@@ -210,7 +211,7 @@ def _require_module(model: Any) -> None:
 def _mean_weight_size(model: nn.Module) -> float:
     layers = [module for module in model.modules() if not isinstance(module, (nn.Embedding, nn.EmbeddingBag))]
     weights = [weight for layer in layers for weight in layer.parameters(recurse=False)]
-    sizes = [
-        weight.numel() for weight in weights if not isinstance(weight, nn.UninitializedParameter) and weight.dim() > 1
-    ]
+    with without_modes():  # a subclass, such as the expanded weights of per-sample gradients, may refuse any question
+        are_sized = [weight for weight in weights if not isinstance(weight, nn.UninitializedParameter)]
+        sizes = [weight.numel() for weight in are_sized if weight.dim() > 1]
     return sum(sizes) / len(sizes) if sizes else 0.0

@@ -262,6 +262,20 @@ def test_a_small_model_and_one_on_another_device_say_why_they_gain_nothing(summa
     ]
 
 
+def test_per_sample_gradients_with_expanded_weights():
+    from torch.nn.utils._per_sample_grad import call_for_per_sample_grads
+
+    def per_sample():
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 3))
+        call_for_per_sample_grads(model)(torch.randn(4, 5, 8)).square().sum().backward()
+        return [weight.grad_sample for weight in model.parameters()]
+
+    wanted = per_sample()
+    with wavelet.patch():
+        torch.testing.assert_close(per_sample(), wanted)
+
+
 def test_a_batch_without_padding_says_so(summary):
     with wavelet.patch():
         own_loop(Text(), lambda model, _: logits(model, texts(padding="none")).square().mean())

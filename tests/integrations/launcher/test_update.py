@@ -38,15 +38,6 @@ def is_fused_with_the_same_result(make_optimizer, **options):
     return is_fused
 
 
-@pytest.mark.filterwarnings("ignore:optimizer contains a parameter group with duplicate")
-def test_a_weight_that_is_listed_twice_is_not_fused():
-    def make_optimizer(weights):
-        first, *others = weights
-        return Adam([first, *others, first], 0.1)
-
-    assert not is_fused_with_the_same_result(make_optimizer)
-
-
 class Subclass(Adam):
     def step(self, closure=None):
         return super().step(closure)

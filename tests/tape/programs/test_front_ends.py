@@ -104,7 +104,7 @@ def group_of_one():
         dist.destroy_process_group()
 
 
-@pytest.mark.parametrize("options", [{}, {"gradient_as_bucket_view": True}], ids=str)
+@pytest.mark.parametrize("options", [{}, {"gradient_as_bucket_view": True, "bucket_cap_mb": 0.001}], ids=str)
 @on_each_gpu
 def test_ddp_gets_each_blocks_gradients_during_the_backward(options):
     pair, order = Pair(model_of("llama")), []

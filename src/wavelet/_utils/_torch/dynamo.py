@@ -20,6 +20,7 @@ MISS = "no guards hold"
 _SETTINGS = {
     "skip_nnmodule_hook_guards": False,  # or a hook that is added later would be ignored
     "specialize_float": True,  # a float would otherwise become a tensor on the host once it changes
+    "optimize_ddp": False,  # inside DDP, a graph would otherwise be cut at the buckets of its gradients
     "suppress_errors": False,
     "recompile_limit": 1024,  # the caller bounds the number of traces
     "accumulated_recompile_limit": 1024,

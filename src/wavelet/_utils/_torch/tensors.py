@@ -1,12 +1,13 @@
 """Private parts of tensors and of operator dispatch."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch._ops import OpOverload, OpOverloadPacket
+from torch.nn.utils._expanded_weights import ExpandedWeight
 from torch.utils import _python_dispatch, _pytree
 
 TorchDispatchMode = _python_dispatch.TorchDispatchMode
@@ -86,6 +87,11 @@ def is_only_user_of_storage(tensor: Tensor) -> bool:
 def is_held_only_by_python(tensor: Tensor) -> bool:
     """Return whether no native code, such as a graph or a DLPack capsule, refers to this tensor."""
     return tensor._use_count() == 1  # type: ignore[attr-defined, no-any-return]
+
+
+def has_expanded_weight(operands: Iterable[Any]) -> bool:
+    """Whether an operand collects per-sample gradients, and so refuses every operator but those of torch's layers."""
+    return ExpandedWeight in map(type, operands)
 
 
 def has_storage(tensor: Tensor) -> bool:

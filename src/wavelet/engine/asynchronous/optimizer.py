@@ -27,6 +27,7 @@ from wavelet.engine.optimizers.hyper_parameters import (
     same_value,
 )
 from wavelet.engine.optimizers.optimizer_state import spread_as
+from wavelet.engine.optimizers.optimizer_step import are_distinct, has_plain_settings
 from wavelet.engine.optimizers.several import members
 
 Mapped = dict[Any, Any]
@@ -130,7 +131,8 @@ class OptimizerCopy:
         owners = [type(member) for member in members(self.optimizer) for _ in member.param_groups]
         for owner, group, users in zip(owners, self.optimizer.param_groups, self.applied, strict=True):
             if owner in FUSED_ON_CPU:
-                may_fuse = not (group["foreach"] or group["differentiable"] or isinstance(group["lr"], Tensor))
+                has_own_kernel = group["foreach"] or group["differentiable"]
+                may_fuse = not has_own_kernel and has_plain_settings(group) and are_distinct(group["params"])
                 group["fused"] = True if fits and may_fuse else users["fused"]
 
     def is_observed(self) -> bool:

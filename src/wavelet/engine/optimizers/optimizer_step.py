@@ -1,7 +1,7 @@
 """Gradient clipping and the optimizer step, which uses torch's fused kernel unless the user has chosen a kernel."""
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any
 
@@ -122,6 +122,9 @@ def is_fused(optimizer: Optimizer, group: dict[str, Any]) -> bool:
     """Whether `step` can use the fused kernel for a group. It also moves step counters to the GPU for that kernel."""
     if type(optimizer) not in FUSED or not may_fuse(group):
         return False
+    states = (optimizer.state.get(parameter, {}) for parameter in group["params"])
+    if not are_distinct(group["params"], [state["step"] for state in states if "step" in state]):
+        return False
     for parameter in group["params"]:
         if parameter.grad is None:
             continue
@@ -139,7 +142,19 @@ def may_fuse(options: Mapping[str, Any]) -> bool:
     user_chose_kernel = options.get("fused") is not None or options.get("foreach") is not None
     if user_chose_kernel or options.get("differentiable") or options.get("capturable"):
         return False
-    return not any(isinstance(setting, Tensor) for setting in (options["lr"], *options["betas"]))
+    return has_plain_settings(options)
+
+
+def has_plain_settings(options: Mapping[str, Any]) -> bool:
+    """Whether a group has only Python's numbers and booleans. The loop also takes others, such as ``amsgrad=0``."""
+    numbers = (*(options.get(name, 0) for name in ("lr", "eps", "weight_decay")), *options.get("betas", ()))
+    flags = (options.get(name, False) for name in ("amsgrad", "maximize"))
+    return all(isinstance(number, (int, float)) for number in numbers) and all(type(flag) is bool for flag in flags)
+
+
+def are_distinct(*lists: Sequence[Tensor]) -> bool:
+    """Whether no list has a tensor twice. The fused kernel advances all step counters before it updates any weight."""
+    return all(len(set(map(id, tensors))) == len(tensors) for tensors in lists)
 
 
 def suits_fused_kernel(parameter: Tensor, *companions: Tensor) -> bool:

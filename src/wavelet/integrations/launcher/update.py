@@ -15,7 +15,7 @@ from torch import Tensor
 from wavelet._utils._torch import foreach
 from wavelet._utils._torch.patches import Patch, lend_attribute
 from wavelet.devices.zeros import release_as_zeros_
-from wavelet.engine.optimizers.optimizer_step import may_fuse, suits_fused_kernel
+from wavelet.engine.optimizers.optimizer_step import are_distinct, may_fuse, suits_fused_kernel
 from wavelet.engine.optimizers.table_rows import LARGE_TABLE, few_used_rows, write_step
 from wavelet.tape.entry.scopes import leave_alone
 from wavelet.tape.forward import here
@@ -93,10 +93,10 @@ def _is_eligible(tensors: _Lists, options: dict[str, Any], device_type: str) -> 
     per_weight = zip(weights, gradients, means, squares, *([maxima] if maxima else []), strict=True)
     if not all(weight.device.type == device_type for weight in weights):
         return False
-    # The kernel first advances all counters, and then updates all weights at once.
-    is_each_listed_once = len(set(map(id, weights))) == len(set(map(id, counters))) == len(weights)
     has_usual_counters = all(counter.dtype is torch.float32 for counter in counters)
-    return is_each_listed_once and has_usual_counters and all(suits_fused_kernel(*own) for own in per_weight)
+    return (
+        are_distinct(weights, counters) and has_usual_counters and all(suits_fused_kernel(*own) for own in per_weight)
+    )
 
 
 def _install(replacement: Callable[..., None], stack: ExitStack) -> None:

@@ -4,6 +4,7 @@ import torch
 from torch import nn
 from torch.utils.weak import WeakIdKeyDictionary
 
+from wavelet._utils._torch.interception import without_modes
 from wavelet.devices.allocator import MemoryReuse, install_from_environment
 from wavelet.model.compiling import has_compiled_parts
 from wavelet.tape.entry.scopes import Claim
@@ -53,6 +54,8 @@ class Adopter:
         adopted = state, _COMPILED if has_compiled_parts(model) else ""
         for module in model.modules():
             self._adopted[module] = None if next(module.parameters(), None) is None else adopted
-        if weights[0].is_cpu:
+        with without_modes():  # a subclass may refuse the question
+            is_on_cpu = weights[0].is_cpu
+        if is_on_cpu:
             install_from_environment()
             self._reuse.start()

@@ -90,7 +90,7 @@ def _call_outermost(original: _Call, module: Any, claim: Claim, args: Any, kwarg
     if not tensors and not claim.obstacle:  # the batch is an object of the user's, so the submodules decide
         return original(module, *args, **kwargs)
     has_cache = kwargs.get("past_key_values") is not None or any(is_cache(arg.__class__) for arg in kwargs.values())
-    shows_all_tokens = has_cache or kwargs.get("output_attentions") is True
+    shows_all_tokens = has_cache or _returns_attention_weights(module, kwargs)
     if shows_all_tokens:  # or each generated token would unpack an encoder's output again
         unwrapped(tuple(tensors), {}, "a forward with a cache or with output_attentions")
     large = [tensor for tensor in tensors if _is_large(module, model, tensor)]
@@ -122,6 +122,14 @@ def _call_outermost(original: _Call, module: Any, claim: Claim, args: Any, kwarg
         has_tokens = not all(tensor.dtype.is_floating_point for tensor in tensors)
         if not forward.has_lazy_layers and not is_passive and (has_tokens or forward.paused):
             savings.unskipped[against_packing or (_PAUSED if forward.paused else _NO_PADDING)] += 1
+
+
+def _returns_attention_weights(module: nn.Module, kwargs: Any) -> bool:
+    """Transformers takes that wish from the call, or else from the model's configuration."""
+    wish = kwargs.get("output_attentions")
+    if wish is None:
+        wish = getattr(vars(module).get("config"), "output_attentions", None)
+    return wish is True
 
 
 def _obstacle(module: nn.Module, model: ModelState, large: list[Tensor], *, has_cache: bool) -> str:
