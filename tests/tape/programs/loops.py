@@ -4,7 +4,8 @@ python -m tests.tape.programs.loops FIRST COUNT [cpu]
 
 A loop has a random block and kind of mask. Between its steps it adds hooks, freezes layers, changes flags or replaces
 weights, and each step differentiates in a random way. It runs on the emulated GPU, or else on the CPU. There a loop with
-dropout, whose masks are not torch's, is compared with the tape without programs.
+dropout or bf16 is compared with the tape without programs: the masks are not torch's, and in bf16 the gradient of
+torch's LayerNorm changes by several percent with the number of rows.
 """
 
 import random
@@ -125,7 +126,7 @@ def run(seed, device=CUDA):
     draw = random.Random(seed)
     torch.manual_seed(seed)
     pair = Pair(Encoder(draw).to(device), draw.choice(["float32", "float32", "bf16"]))
-    if device == CPU and pair.plain.layers[0].dropout.p:
+    if device == CPU and (pair.plain.layers[0].dropout.p or pair.dtype):
         before_programs(pair.plain)
     side = draw.choice(["right", "left"])
     for _ in range(6):

@@ -29,7 +29,7 @@ _TOO_EARLY = "programs begin only in a longer run"
 _OTHER_STREAM = "the model does not run on the current GPU's default stream"
 _OBSERVED = "a mode or a hook on saved tensors watches the operators"
 _WAVES = "exact waves are still updating the weights"
-_REENTRANT = "the block is checkpointed with use_reentrant=True"
+_REENTRANT = "the block is checkpointed without a graph, as by use_reentrant=True"
 _AS_IN_FORWARD = "its forward had none"
 
 

@@ -1,7 +1,8 @@
 """Keeps the operands of a block's call as they are, for its backward and for a replay of the tape.
 
-They are shared with lazy clones, so a write moves the tensor that is written to a new address. That shows each write
-without a wait for the GPU. But CUDA graphs need their weights to stay, so `LiveOperands` moves the clones first.
+They are shared with lazy clones, so a write moves one of the two to a new address, and which one depends on the version
+of torch. That shows each write without a wait for the GPU. But CUDA graphs need their weights to stay, so
+`LiveOperands` moves the clones first.
 """
 
 from collections.abc import Iterator, Sequence
@@ -11,7 +12,7 @@ from weakref import WeakSet
 import torch
 from torch import Tensor
 
-from wavelet._utils._torch.copy_on_write import address_of, end_sharing, lazy_clones_on_gpu, storage_id_of
+from wavelet._utils._torch.copy_on_write import address_of, lazy_clones_on_gpu, storage_id_of
 from wavelet._utils._torch.tensors import version_of
 from wavelet.tape.recording.held import have_same_bits
 
@@ -40,7 +41,7 @@ class HeldOperands:
 
     def are_untouched(self) -> bool:
         """Whether all tensors are known to have their values and their addresses still."""
-        return self._is_shared and tuple(map(address_of, self.tensors)) == self.addresses
+        return self.addresses == tuple(map(address_of, self.tensors)) == tuple(map(address_of, self.copies))
 
     @contextmanager
     def as_in_forward(self) -> Iterator[list[Tensor]]:
@@ -72,7 +73,8 @@ class HeldOperands:
             self._is_shared = False
             for tensor, copy in zip(self.tensors, self.copies, strict=True):
                 if tensor.requires_grad and tensor.is_leaf:
-                    end_sharing(copy)
+                    with torch.inference_mode(copy.is_inference()):
+                        copy.data = copy.clone()
 
 
 def _has_same_form(first: Tensor, second: Tensor) -> bool:

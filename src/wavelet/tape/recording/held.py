@@ -74,7 +74,7 @@ class HeldTensor:
 
 
 class TensorMemo:
-    """Remembers what was derived from a GPU's tensors. A write moves a tensor, and so shows without a wait."""
+    """Remembers what was derived from a GPU's tensors. A write ends a sharing, and so shows without a wait."""
 
     def __init__(self) -> None:
         self._entries: dict[int, tuple[Tensor | None, Tensor | None, dict[Hashable, Any]]] = {}
