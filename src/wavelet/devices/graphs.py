@@ -18,7 +18,7 @@ class GraphPool:
     """Captures graphs on one pool. A graph may overwrite all of the pool that was free while it was captured."""
 
     def __init__(self, device: torch.device) -> None:
-        self._device = device
+        self.device = device
         self._handle = torch.cuda.graph_pool_handle()
         self._first: torch.cuda.CUDAGraph | None = None
 
@@ -30,7 +30,7 @@ class GraphPool:
         graph = torch.cuda.CUDAGraph()
         # A workspace that outlives its graph would be shared with the next, and be freed with either.
         release_cublas_workspaces()
-        with torch.cuda.stream(_capture_stream(self._device)), _without_collection():
+        with torch.cuda.stream(_capture_stream(self.device)), _without_collection():
             # Other threads, such as the one that pins a loader's batches, may go on using CUDA.
             graph.capture_begin(self._handle, capture_error_mode="thread_local")
             try:
@@ -80,7 +80,10 @@ def kernel_choices() -> tuple[object, ...]:
     """Return the global settings by which torch chooses its kernels, and which a graph freezes."""
     cuda, cudnn = torch.backends.cuda, torch.backends.cudnn
     attention = cuda.flash_sdp_enabled(), cuda.mem_efficient_sdp_enabled(), cuda.cudnn_sdp_enabled()
-    return *attention, cuda.matmul.fp32_precision, cudnn.conv.fp32_precision, cudnn.enabled, cudnn.deterministic  # type: ignore[attr-defined]
+    reductions = cuda.matmul.allow_bf16_reduced_precision_reduction, cuda.matmul.allow_fp16_reduced_precision_reduction
+    precisions = cuda.matmul.fp32_precision, cudnn.conv.fp32_precision  # type: ignore[attr-defined]
+    determinism = cudnn.deterministic, torch.are_deterministic_algorithms_enabled()
+    return *attention, *reductions, *precisions, *determinism, cudnn.enabled
 
 
 class RandomPosition(NamedTuple):

@@ -3,8 +3,8 @@
 python -m tests.tape.programs.loops FIRST COUNT [cpu]
 
 A loop has a random block and kind of mask. Between its steps it adds hooks, freezes layers, changes flags or replaces
-weights, and each step differentiates in a random way. It runs on the emulated GPU, or else on the CPU. There a loop with
-dropout or bf16 is compared with the tape without programs: the masks are not torch's, and in bf16 the gradient of
+weights, and each step differentiates in a random way. It runs on the emulated GPU, or else on the CPU. There a loop
+with dropout or bf16 is compared with the tape without programs: the masks are not torch's, and in bf16 the gradient of
 torch's LayerNorm changes by several percent with the number of rows.
 """
 

@@ -7,6 +7,7 @@ from unittest import mock
 import torch
 import transformers
 from torch import nn
+from torch.utils.checkpoint import checkpoint
 
 import wavelet
 from wavelet.batch import cost
@@ -167,16 +168,17 @@ class Block(nn.Module):
 class Tagger(nn.Module):
     """Returns the lazy hidden states of three `Block`s."""
 
-    def __init__(self, change=lambda _, hidden: hidden):
+    def __init__(self, change=lambda _, hidden: hidden, device=CUDA):
         super().__init__()
         torch.manual_seed(0)
         self.table, self.blocks = nn.Embedding(WORDS, 16), nn.ModuleList([Block(change) for _ in range(3)])
-        self.to(CUDA)
+        self.to(device)
 
-    def forward(self, input_ids, attention_mask, labels=None, skipped=()):
+    def forward(self, input_ids, attention_mask, labels=None, skipped=(), checkpoints=False):
         hidden = self.table(input_ids)
         for number, block in enumerate(self.blocks):
-            hidden = hidden if number in skipped else block(hidden)
+            if number not in skipped:
+                hidden = checkpoint(block, hidden, use_reentrant=False) if checkpoints else block(hidden)
         return hidden
 
 

@@ -97,14 +97,13 @@ def test_an_effect_of_a_block_happens_once(kind):
 
 
 @on_cuda
-def test_a_stack_pauses_if_its_packed_rows_reach_blocks_without_programs():
+def test_packing_pauses_if_its_packed_rows_reach_blocks_without_programs():
     pair = Pair(Tagger())
     for model in pair.models:
         model.blocks[1].up.register_forward_hook(lambda *_: print(end=""))
     for _ in range(3):
         pair.step(batch_of("bert", 0), masked_loss)
-    assert pair.savings.programs == {PACKED: 2}
-    assert sum(count for cause, count in pair.savings.without_programs.items() if "too many blocks" in cause) == 6
+    assert pair.savings.programs == {PACKED: 2, DENSE: 4}
 
 
 @pytest.mark.parametrize("kept", ["an input", "an intermediate result"])

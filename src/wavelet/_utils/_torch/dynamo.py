@@ -10,10 +10,13 @@ import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from types import FunctionType
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.distributions import Distribution
+
+from wavelet._utils._torch.patches import wrap_attribute
 
 MISS = "no guards hold"
 """What a `GuardedForward` returns, without running anything, if it has no graph for a call."""
@@ -21,11 +24,16 @@ _SETTINGS = {
     "skip_nnmodule_hook_guards": False,  # or a hook that is added later would be ignored
     "specialize_float": True,  # a float would otherwise become a tensor on the host once it changes
     "optimize_ddp": False,  # inside DDP, a graph would otherwise be cut at the buckets of its gradients
+    "rewrite_assert_with_torch_assert": False,  # or a failed assertion would raise another error
+    "invalidate_compile_context_weakrefs": True,  # a weak reference to a weight keeps torch from swapping it
     "suppress_errors": False,
     "recompile_limit": 1024,  # the caller bounds the number of traces
     "accumulated_recompile_limit": 1024,
 }
 _LOGGERS = "torch._dynamo", "torch._inductor", "torch._functorch", "torch._subclasses", "torch.fx"
+_QUESTIONS = frozenset({"is_compiling", "is_dynamo_compiling", "is_torchdynamo_compiling", "is_exporting"})
+_STATIC_MARK = "_dynamo_static_input_type"
+"""The attribute that a trace leaves on each weight."""
 _numbers = itertools.count()
 
 Backend = Callable[[Any, Sequence[Any]], Callable[..., Any]]
@@ -51,18 +59,36 @@ class GuardedForward:
         name = f"wavelet_block_{next(_numbers)}"
         scope = {"torch": torch, "MISS": MISS, "__name__": name, "__builtins__": builtins}
         self._function = FunctionType(_call_forward.__code__.replace(co_name=name), scope)
-        self.run: Callable[..., Any] = torch._dynamo.run(self._function)
-
-    def trace(self, backend: Backend, *call: Any) -> None:
-        """Trace a whole forward, and call what the back end returns. Raises Dynamo's error at a graph break."""
         with _unseen_by_user():
-            torch.compile(self._function, backend=backend, fullgraph=True, dynamic=False)(*call)
+            self.run: Callable[..., Any] = torch._dynamo.run(self._function)
+
+    def trace(self, backend: Backend, askers: set[str], block: nn.Module, *call: Any) -> None:
+        """Trace a whole forward, and call what the back end returns. Raises Dynamo's error at a graph break.
+
+        Before the back end is called, ``askers`` gets the packages that ask whether they are being compiled.
+        """
+        unmarked = [tensor for tensor in (*block.parameters(), *block.buffers()) if _STATIC_MARK not in vars(tensor)]
+        arguments: list[Any] = []
+
+        def noting_arguments(graph: Any, examples: Sequence[Any]) -> Callable[..., Any]:
+            arguments.extend(node.meta.get("grapharg") for node in graph.graph.find_nodes(op="placeholder"))
+            return backend(graph, examples)
+
+        try:
+            with _unseen_by_user(), _noting_questions(askers):
+                torch.compile(self._function, backend=noting_arguments, fullgraph=True, dynamic=False)(block, *call)
+        finally:
+            for argument in filter(None, arguments):  # the graph's own weak references to the weights
+                argument._example = None
+            for tensor in unmarked:
+                vars(tensor).pop(_STATIC_MARK, None)
 
 
 def fused(graph: Any) -> Callable[..., Any]:
     """Return a graph as Inductor compiles it, at its first call. Its random numbers stay those of torch's kernels."""
     options = {"fallback_random": True, "triton.cudagraphs": False}
-    compiled = torch.compile(graph.forward, fullgraph=True, dynamic=False, options=options)  # type: ignore[arg-type]
+    with _unseen_by_user():
+        compiled = torch.compile(graph.forward, fullgraph=True, dynamic=False, options=options)  # type: ignore[arg-type]
 
     def call(*inputs: Any) -> Any:
         with _unseen_by_user():
@@ -78,6 +104,8 @@ def _unseen_by_user() -> Iterator[None]:
     before = {name: counts.copy() for name, counts in counters.items()}
     with ExitStack() as stack:
         stack.enter_context(torch._dynamo.config.patch(_SETTINGS))
+        # The first use of Dynamo turns these checks off for the whole process.
+        stack.callback(Distribution.set_default_validate_args, Distribution._validate_args)
         stack.enter_context(warnings.catch_warnings(action="ignore"))
         for logger in map(logging.getLogger, _LOGGERS):
             stack.callback(logger.setLevel, logger.level)
@@ -89,20 +117,56 @@ def _unseen_by_user() -> Iterator[None]:
             counters.update(before)
 
 
-def stores_tensors() -> bool:
-    """Whether the forward that is being traced puts a tensor into an older object. Only a back end may ask."""
+class Change(NamedTuple):
+    """What a traced forward does to an object that existed before it.
+
+    Args:
+        package: Where the object's class comes from. It is ``builtins`` for a list, a dict or a variable.
+        stores_tensor: Whether the object gets a tensor.
+    """
+
+    package: str
+    stores_tensor: bool
+
+
+def changes() -> list[Change]:
+    """Return the side effects of the forward that is being traced. Only a back end may ask."""
     from torch._dynamo.symbolic_convert import InstructionTranslator
     from torch._dynamo.variables import TensorVariable, VariableTracker
     from torch._dynamo.variables.base import AttributeMutationExisting, ValueMutationExisting
 
     effects = InstructionTranslator.current_tx().output.side_effects
-    stored: list[Any] = []
+    found = []
     for changed in effects._get_modified_vars():
+        stored: list[Any] = []
         if isinstance(changed.mutation_type, AttributeMutationExisting):
             VariableTracker.visit(stored.append, effects.store_attr_mutations.get(changed, {}))
         elif isinstance(changed.mutation_type, ValueMutationExisting):
             VariableTracker.visit(stored.append, changed)
-    return any(issubclass(type(value), TensorVariable) for value in stored)
+        else:
+            continue
+        package = type(getattr(changed, "value", None)).__module__.partition(".")[0]
+        found.append(Change(package, any(issubclass(type(value), TensorVariable) for value in stored)))
+    return found
+
+
+@contextmanager
+def _noting_questions(askers: set[str]) -> Iterator[None]:
+    """Add the packages whose traced code asks whether it is being compiled, directly or through a library's helper."""
+    from torch._dynamo.symbolic_convert import InstructionTranslatorBase
+
+    def noting(call_function: Callable[..., Any]) -> Callable[..., Any]:
+        def call(translator: Any, function: Any, *args: Any, **kwargs: Any) -> Any:
+            target = getattr(function, "value", None) or getattr(function, "fn", None)
+            if isinstance(target, FunctionType) and target.__name__ in _QUESTIONS and translator.parent:
+                askers.add(translator.f_globals.get("__name__", "").partition(".")[0])
+            return call_function(translator, function, *args, **kwargs)
+
+        return call
+
+    with ExitStack() as stack:
+        wrap_attribute(stack, InstructionTranslatorBase, "call_function", noting)
+        yield
 
 
 def draws_in_python() -> bool:
@@ -138,6 +202,11 @@ def expression_of(size: Any) -> Any:
         return size
     expression = size.node.expr
     return int(expression) if expression.is_number else expression
+
+
+def traced_shape(example: Tensor) -> list[int]:
+    """Return the sizes that a fake tensor had in the traced call. Comparing its symbols would add guards."""
+    return [size if isinstance(size, int) else size.node.hint for size in example.shape]
 
 
 def memory_of(example: Tensor) -> int:

@@ -50,10 +50,14 @@ def any_has_backward_hooks(modules: Iterable[nn.Module]) -> bool:
 
 def has_any_hooks(module: nn.Module) -> bool:
     """Whether a call of this module alone runs a hook, of its own or of all modules."""
+    return any(hook_tables(module)) or has_global_hooks()
+
+
+def has_global_hooks() -> bool:
+    """Whether a hook runs for each call of any module."""
     every = nn.modules.module
-    tables = module._forward_pre_hooks, module._forward_hooks, module._backward_pre_hooks, module._backward_hooks
-    global_tables = every._global_forward_pre_hooks, every._global_forward_hooks
-    return any((*tables, *global_tables, every._global_backward_pre_hooks, every._global_backward_hooks))
+    forward_tables = every._global_forward_pre_hooks, every._global_forward_hooks
+    return any((*forward_tables, every._global_backward_pre_hooks, every._global_backward_hooks))
 
 
 @lru_cache(maxsize=1024)

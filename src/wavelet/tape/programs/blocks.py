@@ -1,5 +1,6 @@
 """Decides for each call of a repeated block whether a program runs in the place of its forward."""
 
+import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
@@ -12,7 +13,7 @@ from wavelet._utils._torch.ambient import has_no_modes
 from wavelet._utils._torch.autograd import is_in_backward
 from wavelet._utils._torch.interception import has_users_saved_tensor_hooks
 from wavelet._utils._torch.lookups import are_updates_pending
-from wavelet._utils._torch.modules import has_any_hooks
+from wavelet._utils._torch.modules import has_any_hooks, has_global_hooks
 from wavelet.devices.graphs import is_on_default_stream
 from wavelet.tape.entry.mode import inside
 from wavelet.tape.forward import ForwardPass, here
@@ -21,13 +22,13 @@ from wavelet.tape.operators.arguments import find_arguments, map_arguments
 from wavelet.tape.programs.libraries import CHECKPOINT, checkpoints_itself, without_idle_hooks
 from wavelet.tape.programs.on_cpu import run_on_cpu, tokens_on_cpu
 from wavelet.tape.programs.on_gpu import StackPass
-from wavelet.tape.programs.program import NoProgramError
-from wavelet.tape.programs.stacks import PATIENCE, Place, Stack, Stacks, has_repaid_on_cpu
-from wavelet.tape.programs.tracing import BlockCall
+from wavelet.tape.programs.refusals import NoProgramError
+from wavelet.tape.programs.stacks import PATIENCE, Place, Stack, Stacks, num_repaid_traces
+from wavelet.tape.programs.tracing import TOO_EARLY, BlockCall
 
-_TOO_EARLY = "programs begin only in a longer run"
 _OTHER_STREAM = "the model does not run on the current GPU's default stream"
 _OBSERVED = "a mode or a hook on saved tensors watches the operators"
+_GLOBAL_HOOK = "a hook is registered for all modules"
 _WAVES = "exact waves are still updating the weights"
 _REENTRANT = "the block is checkpointed without a graph, as by use_reentrant=True"
 _AS_IN_FORWARD = "its forward had none"
@@ -101,8 +102,9 @@ class BlockCalls:
             has_program = False
             if not is_recomputation:
                 forward.savings.without_programs[str(refusal)] += 1
-                if forward.is_passive and has_substitutes and not place.stack.pause_cause():
-                    place.stack.note_fallback(str(refusal))
+                if forward.is_passive and has_substitutes and place.stack.count_fallback():
+                    for stack in self._passes:  # the rows may be another's, as a decoder's are its encoder's
+                        stack.pause_packing(str(refusal))
         finally:
             if checkpoint is not None and not is_recomputation:
                 checkpoint.programs.append(has_program)
@@ -129,7 +131,8 @@ class BlockCalls:
             execute = partial(run_on_cpu, forward, tokens_on_cpu(lead, place), is_recomputation=is_recomputation)
         else:
             execute = partial(stack_pass.execute, place, stack_pass.tokens_of(lead, place))
-        return stack.traces.call(call, place.number, execute)
+        num_repaid = num_repaid_traces(forward) if lead.is_cpu and not is_recomputation else math.inf
+        return stack.traces.call(call, place.number, execute, num_repaid)
 
     def _pass_for(self, forward: ForwardPass, place: Place, call: BlockCall, lead: Tensor) -> StackPass:
         stack = place.stack
@@ -137,25 +140,26 @@ class BlockCalls:
         if stack_pass is None or place.number <= stack_pass.last_number:
             if stack_pass is not None:
                 stack_pass.graphs.finish()
-            stack_pass = self._passes[stack] = StackPass(forward, stack, lead)
             stack.num_calls += 1
-            stack_pass.obstacle = self._obstacle or self._against_pass(forward, stack, call, lead.device)
+            stack_pass = self._passes[stack] = StackPass(forward, stack, lead)
+            stack_pass.obstacle = self._obstacle or _against_pass(stack, call, lead.device)
         stack_pass.last_number = place.number
         return stack_pass
 
-    def _against_pass(self, forward: ForwardPass, stack: Stack, call: BlockCall, device: torch.device) -> str:
-        if device.type == "cpu":
-            return "" if has_repaid_on_cpu(forward, stack.num_blocks if call.has_cache else 1) else _TOO_EARLY
-        if stack.num_calls <= (PATIENCE.calls_with_cache if call.has_cache else PATIENCE.calls_before_tracing):
-            return _TOO_EARLY
-        if device.type != "cuda" or not is_on_default_stream(device):
-            return _OTHER_STREAM
-        return stack.pause_cause()
+
+def _against_pass(stack: Stack, call: BlockCall, device: torch.device) -> str:
+    if device.type == "cpu":
+        return ""
+    if stack.num_calls <= (PATIENCE.calls_with_cache if call.has_cache else PATIENCE.calls_before_tracing):
+        return TOO_EARLY
+    return "" if device.type == "cuda" and is_on_default_stream(device) else _OTHER_STREAM
 
 
 def _obstacle_here() -> str:
     if not here.may_pack or not has_no_modes() or has_users_saved_tensor_hooks():
         return _OBSERVED
+    if has_global_hooks():  # for which Dynamo has no guard
+        return _GLOBAL_HOOK
     return _WAVES if are_updates_pending() else ""
 
 

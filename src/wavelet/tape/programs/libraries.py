@@ -13,6 +13,8 @@ CHECKPOINT = "_gradient_checkpointing_func"
 """The attribute through which a block checkpoints its own forward."""
 WRITTEN_OUT_GELUS = frozenset({"NewGELUActivation", "FastGELUActivation", "AccurateGELUActivation"})
 """These compute the approximation by tanh in eight operators, which keep four large tensors where torch's keeps one."""
+MADE_FOR_COMPILING = frozenset({"torch", "transformers", "peft", "kernels", "wavelet"})
+"""These packages compute the same when they are compiled, and change their own objects only for their own ends."""
 _CAPTURING = "transformers.utils.output_capturing"
 
 

@@ -23,7 +23,8 @@ from wavelet.tape.lazy.tensor import LazyTensor
 from wavelet.tape.lazy.tokens import RealTokens
 from wavelet.tape.operators.call import OperatorCall
 from wavelet.tape.programs.packing import AttentionSite, PackedProgram, packed_of, rows_of
-from wavelet.tape.programs.program import NoProgramError, Program, Replacing
+from wavelet.tape.programs.program import Program, Replacing
+from wavelet.tape.programs.refusals import NoProgramError
 from wavelet.tape.programs.stacks import Place
 from wavelet.tape.rules.operands import packed_part
 
@@ -113,7 +114,7 @@ class CpuKernels:
         if sample.dim() == 2:
             return multiply_rows(self._forward, sample, weight, bias, transposes=transposes)
         rows = multiply_rows(self._forward, sample.flatten(0, -2), weight, bias, transposes=transposes)
-        return rows.unflatten(0, sample.shape[:-1])
+        return rows.reshape(*sample.shape[:-1], rows.size(1))
 
     def attend(self, heads: Sequence[Tensor], number: int) -> Tensor:
         """Attend on a query, a key and a value of shape (rows, heads, features)."""

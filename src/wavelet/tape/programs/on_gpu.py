@@ -18,8 +18,9 @@ from wavelet.tape.operators.call import OperatorCall
 from wavelet.tape.programs.launch import BlockLaunch, Packing, RowBucket, as_one_node
 from wavelet.tape.programs.operands import HeldOperands
 from wavelet.tape.programs.packing import PackedProgram, packed_of, rows_of
-from wavelet.tape.programs.program import Body, NoProgramError, Program
+from wavelet.tape.programs.program import Body, Program
 from wavelet.tape.programs.recordings import Pass
+from wavelet.tape.programs.refusals import NoProgramError
 from wavelet.tape.programs.stacks import PATIENCE, Place, Stack
 from wavelet.tape.recording import aging
 from wavelet.tape.recording.held import HeldTensor
@@ -49,6 +50,7 @@ class StackPass:
         self.graphs = Pass(stack.lanes)
         self.obstacle, self.last_number = "", -1
         self._shape = lead.shape
+        self._against_packing = "" if is_recomputation else stack.against_packing()
         self._has_repeated: bool | None = None
         self._bodies: set[Body] = set()
         self._buckets: dict[RealTokens, RowBucket] = {}
@@ -58,12 +60,12 @@ class StackPass:
         """Return the tokens on which a block should be packed, or None for a dense program."""
         if (part := packed_part(lead)) is not None and lead.cell.value is None:  # type: ignore[attr-defined]
             return part.tokens
-        is_paused = place.layer in self._forward.paused
-        has_tokens = lead.dim() == 3 and 1 not in lead.shape[:2] and not is_paused
+        pause = _PAUSED if place.layer in self._forward.paused else self._against_packing
+        has_tokens = lead.dim() == 3 and 1 not in lead.shape[:2] and not pause
         tokens: RealTokens | None = here.calls.real_tokens(tuple(lead.shape[:2])) if has_tokens else None
         if tokens is not None and not tokens.is_full:
             return tokens
-        self._require_dense(_PAUSED if is_paused else _NO_PADDING)
+        self._require_dense(pause or _NO_PADDING)
         return None
 
     def _require_dense(self, against_packing: str) -> None:
@@ -79,7 +81,8 @@ class StackPass:
         self, place: Place, tokens: RealTokens | None, program: Program, inputs: list[Tensor], weights: list[Tensor]
     ) -> Sequence[Tensor]:
         """Return a program's outputs. Raises `NoProgramError` before it has had any effect."""
-        against_packing = _NO_PADDING
+        is_paused = place.layer in self._forward.paused
+        against_packing = _PAUSED if is_paused else self._against_packing or _NO_PADDING
         if tokens is not None:
             try:
                 return self._run_packed(place, tokens, program, inputs, weights)

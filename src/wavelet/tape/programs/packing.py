@@ -21,7 +21,8 @@ from wavelet.tape.lazy.strides import CONTIGUOUS
 from wavelet.tape.lazy.tensor import LazyTensor
 from wavelet.tape.lazy.tokens import RealTokens
 from wavelet.tape.programs import proof
-from wavelet.tape.programs.program import Body, NoProgramError, Program, Replacing, examples_of
+from wavelet.tape.programs.program import Body, Program, Replacing, examples_of
+from wavelet.tape.programs.refusals import NoProgramError
 from wavelet.tape.programs.rewriting import graph_for_gpu, graph_with_kernels, layer_arguments
 from wavelet.tape.recording.held import TensorMemo
 

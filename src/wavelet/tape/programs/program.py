@@ -1,6 +1,5 @@
 """A block's traced graph, as a function of the block's inputs and weights."""
 
-import operator
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from typing import Any
 
@@ -10,23 +9,19 @@ from torch.nn import functional as F
 
 from wavelet._utils._torch import dynamo
 from wavelet._utils._torch.ambient import Ambient
-from wavelet._utils._torch.dynamo import example_of, expression_of, memory_of
-from wavelet._utils._torch.tensors import version_of
+from wavelet._utils._torch.dynamo import example_of, expression_of, memory_of, traced_shape
 from wavelet.devices.attention.function import Arguments
 from wavelet.tape.kernels.packed_attention import attend_densely, is_self_attention
-from wavelet.tape.savings import name_of
+from wavelet.tape.programs.refusals import (
+    NoProgramError,
+    is_statistic,
+    require_new_outputs,
+    require_no_writes,
+    require_plain_operators,
+)
 
-_STATISTICS = "running_mean", "running_var"
 _MIN_BYTES = 2**21
 """A kernel that writes less takes about as long as one that writes this much."""
-
-
-_ON_NUMBERS = frozenset({"add", "sub", "mul", "truediv", "pow", "sqrt", "rsqrt", "log", "to", "float"})
-"""The operators with which a block may compute a constant on the host, such as the scale of its attention."""
-
-
-class NoProgramError(Exception):
-    """A block, or one call of it, cannot be a program. The message says why, as a clause."""
 
 
 class Body:
@@ -94,10 +89,10 @@ class Program:
         self.outputs = outputs_of(self.graph)
         self.ambient = Ambient.now()
         _fill_constants_on_device(self.graph)
-        _require_plain_operators(self.graph, example_of(self.inputs[0]).device)
-        _require_new_outputs(tensors, self.outputs)
-        written = [place for place, node in enumerate(self.weights) if _is_statistic(node)]
-        _require_no_writes(self.graph, [node for node in tensors if not _is_statistic(node)])
+        require_plain_operators(self.graph, example_of(self.inputs[0]).device)
+        require_new_outputs(tensors, self.outputs)
+        written = [place for place, node in enumerate(self.weights) if is_statistic(node)]
+        require_no_writes(self.graph, [node for node in tensors if not is_statistic(node)])
         calls = self.graph.find_nodes(op="call_function", target=F.scaled_dot_product_attention)
         self.attentions = [(node, Arguments(*node.args, **node.kwargs)) for node in calls]
         for node, given in self.attentions:
@@ -113,7 +108,8 @@ class Program:
     def structure(self) -> Hashable:
         """Return what is equal for two programs that compute the same, such as the layers that fill one cache."""
         numbers = {node: number for number, node in enumerate(self.graph.nodes)}
-        calls = [(node.target, fx.node.map_arg((node.args, node.kwargs), numbers.get)) for node in numbers if node.args]
+        operators = [node for node in numbers if node.op != "placeholder"]
+        calls = [(node.target, fx.node.map_arg((node.args, node.kwargs), numbers.get)) for node in operators]
         forms = [_form_of(example_of(node)) for node in (*self.inputs, *self.weights)]
         return repr((calls, forms, self.input_places, self.weight_places, self.ambient))
 
@@ -155,11 +151,6 @@ def examples_of(given: Arguments) -> Arguments:
     return Arguments(*fx.node.map_arg(tuple(given), with_traced_sizes))
 
 
-def traced_shape(example: Tensor) -> list[int]:
-    """Return the sizes that a fake tensor had in the traced call. Comparing its symbols would add guards."""
-    return [size if isinstance(size, int) else size.node.hint for size in example.shape]
-
-
 def _with_tensors_alone(traced: fx.Graph, tensors: Sequence[fx.Node]) -> fx.Graph:
     """Copy a graph with these placeholders. Each symbolic size is read from the first tensor that has it."""
     graph = fx.Graph()
@@ -187,82 +178,6 @@ def _fill_constants_on_device(graph: fx.Graph) -> None:
             node.target, node.args = torch.full, ((), *node.args)
 
 
-def _require_plain_operators(graph: fx.Graph, device: torch.device) -> None:
-    host_constants: set[fx.Node] = set()
-    for node in graph.nodes:
-        is_opaque = node.op == "call_function" and not dynamo.is_operator_of_torch(node.target)
-        if is_opaque or node.op in ("get_attr", "call_module"):
-            raise NoProgramError("the block calls a custom function, a custom operator or a checkpoint")
-        if dynamo.is_data_dependent(node):
-            raise NoProgramError(f"the block reads a tensor on the host, in {name_of(node.target)}")
-        if device.type != "cpu" and _copies_from_host(node, host_constants):
-            raise NoProgramError(f"the block sends values from the host, in {name_of(node.target)}")
-        if isinstance(example := example_of(node), Tensor):
-            if example.device != device:  # a kernel takes a number on the host as an argument, which a graph freezes
-                is_made_here = node.target is torch.full or (
-                    node.all_input_nodes and name_of(node.target) in _ON_NUMBERS
-                )
-                if example.dim() or not is_made_here or not host_constants.issuperset(node.all_input_nodes):
-                    raise NoProgramError("the block computes on several devices")
-                host_constants.add(node)
-            if example.layout is not torch.strided or example.is_nested or example.is_complex():
-                raise NoProgramError("the block computes with a sparse, nested or complex tensor")
-
-
-def _copies_from_host(node: fx.Node, host_constants: Collection[fx.Node]) -> bool:
-    """Such a copy waits for the GPU, and so cannot be captured."""
-    if node.args and isinstance(node.args[0], fx.Node) and node.args[0] in host_constants:
-        return name_of(node.target) in ("to", "cuda", "type_as") and example_of(node).is_cuda
-    if node.target in (torch.tensor, torch.as_tensor, "new_tensor"):
-        return not isinstance(node.args[-1], fx.Node) and 0 not in traced_shape(example_of(node))
-    if node.target not in (operator.getitem, operator.setitem):
-        return False
-    index = node.args[1]
-    return any(isinstance(item, list) for item in (index if isinstance(index, tuple) else (index,)))
-
-
-def _require_new_outputs(tensors: Sequence[fx.Node], outputs: Sequence[fx.Node]) -> None:
-    if not outputs or not all(isinstance(example_of(node), Tensor) for node in outputs):
-        raise NoProgramError("the block returns or stores a size")
-    memories = {memory_of(example_of(node)) for node in outputs}
-    if len(memories) < len(outputs) or any(memory_of(example_of(node)) in memories for node in tensors):
-        raise NoProgramError("an output of the block is a view of an input or of another output")
-
-
-def _require_no_writes(graph: fx.Graph, tensors: Sequence[fx.Node]) -> None:
-    """An alias from ``.data`` counts its writes by itself, and the kernels of normalizations count none."""
-    memories = {memory_of(example_of(node)) for node in tensors}
-
-    def is_alias(node: fx.Node) -> bool:
-        return isinstance(example_of(node), Tensor) and memory_of(example_of(node)) in memories
-
-    for node in graph.nodes:
-        name = name_of(node.target) if node.op != "placeholder" else ""
-        is_normalization = "batch_norm" in name or "instance_norm" in name
-        is_known_to_read = node.target is F.batch_norm and _is_training(node) is False
-        statistics = [item for item in node.all_input_nodes if is_alias(item) and example_of(item).dim() == 1]
-        if node.target is F.batch_norm:
-            statistics = [item for item in statistics if item in (*node.args[1:3], *map(node.kwargs.get, _STATISTICS))]
-        updates = is_normalization and not is_known_to_read and statistics
-        if updates or (is_alias(node) and version_of(example_of(node))):
-            raise NoProgramError("the block writes to an input or a weight")
-
-
-def _is_training(batch_norm: fx.Node) -> Any:
-    return batch_norm.args[5] if len(batch_norm.args) > 5 else batch_norm.kwargs.get("training", False)
-
-
-def _is_statistic(node: fx.Node) -> bool:
-    """Whether a weight is only BatchNorm's statistic or its counter, which no result reads while it is updated."""
-
-    def is_update(user: fx.Node) -> bool:
-        if user.target is F.batch_norm:
-            return node in user.args[1:3] and _is_training(user) is True
-        return user.target == "add_" and user.args == (node, 1) and not user.users
-
-    return bool(node.users) and all(map(is_update, node.users))
-
-
 def _feeds(node: fx.Node, outputs: Collection[fx.Node]) -> bool:
     if not example_of(node).requires_grad:
         return False
@@ -275,7 +190,8 @@ def _feeds(node: fx.Node, outputs: Collection[fx.Node]) -> bool:
 
 
 def _form_of(example: Tensor) -> tuple[Any, ...]:
-    return example.dtype, example.requires_grad, [size if isinstance(size, int) else None for size in example.shape]
+    fixed_sizes = [size if isinstance(size, int) else None for size in example.shape]
+    return example.device, example.dtype, example.requires_grad, example.is_contiguous(), fixed_sizes
 
 
 def _shares_of_activations(graph: fx.Graph, lead: Tensor) -> list[float]:

@@ -22,7 +22,8 @@ from wavelet.tape.lazy.strides import CONTIGUOUS
 from wavelet.tape.lazy.substitute import substitutes_in
 from wavelet.tape.lazy.tensor import LazyTensor
 from wavelet.tape.lazy.tokens import RealTokens
-from wavelet.tape.programs.program import NoProgramError, Program
+from wavelet.tape.programs.program import Program
+from wavelet.tape.programs.refusals import NoProgramError
 from wavelet.tape.recording.tape import Tape, as_results
 from wavelet.tape.rules.indexing import for_each_dim, is_basic
 from wavelet.tape.rules.operands import packed_part

@@ -132,7 +132,7 @@ class Pass:
         if self._key in lane.recordings:
             self._steps = lane.recordings[self._key] = lane.recordings.pop(self._key)
         else:
-            is_larger = lane.pool is None or pool_bytes > lane.largest
+            is_larger = lane.pool is None or lane.pool.device != launch.device or pool_bytes > lane.largest
             if is_larger and not has_room(launch.device, int(pool_bytes)):
                 return _NO_ROOM
             if not self._lanes.may_capture():

@@ -1,5 +1,6 @@
 """Finds the repeated blocks of a model, and decides by counts when their programs are worth their cost."""
 
+import math
 import weakref
 from collections import Counter
 from collections.abc import Hashable, Iterator
@@ -27,8 +28,8 @@ class Patience:
     Attributes:
         calls_before_tracing: The calls of a stack. A trace takes a few seconds, and only a test ends this soon.
         calls_with_cache: The same for blocks that fill a cache, of which each needs a trace of its own.
-        modules_on_cpu: On a CPU, the calls of modules inside the blocks. With pretrained models each takes 1 to 4 ms
-            on two cores, so a trace of three seconds is then at most 3% of the run so far.
+        modules_on_cpu: On a CPU, the calls of modules inside the blocks for each trace. With pretrained models each
+            takes 1 to 4 ms on two cores, so a trace of three seconds is then at most 3% of the run so far.
         repeats_of_shape: The calls with one shape, if that needs graphs of its own since it has no padding.
         bytes_before_fusing: The activations that a program has written. Inductor would have spared about three passes
             over them, which at 3 TB/s take as long as the ten seconds or more that it needs.
@@ -81,18 +82,21 @@ class Stack:
         self._pause_end, self._pause_cause = 0, ""
         self._fallbacks = 0, 0  # the number of a call of the stack, and how many of its blocks have fallen back
 
-    def note_fallback(self, cause: str) -> None:
-        """Count a block that got packed rows but has no program, and pause the stack if there are too many."""
+    def count_fallback(self) -> bool:
+        """Count a block that got packed rows but has no program, and return whether this call has too many."""
         call, count = self._fallbacks
         count = count + 1 if call == self.num_calls else 1
         self._fallbacks = self.num_calls, count
-        if count > _MAX_FALLBACK_SHARE * self.num_blocks:
-            self._pause_end, self._pause_cause = self.num_calls + _PAUSE, cause
+        return count > _MAX_FALLBACK_SHARE * self.num_blocks
 
-    def pause_cause(self) -> str:
-        """Return why no block of the present call may have a program."""
+    def pause_packing(self, cause: str) -> None:
+        """Keep the next calls from packing, because of the blocks that have fallen back."""
+        self._pause_end, self._pause_cause = self.num_calls + _PAUSE, cause
+
+    def against_packing(self) -> str:
+        """Return why the present call must not begin to pack."""
         is_paused = self.num_calls <= self._pause_end
-        return f"too many blocks have had none ({self._pause_cause})" if is_paused else ""
+        return f"packed rows have reached too many blocks without one ({self._pause_cause})" if is_paused else ""
 
     def has_repeated(self, shape: Hashable) -> bool:
         """Count a call with a shape, and return whether that shape will probably come again."""
@@ -183,18 +187,19 @@ def against_programs(model: ModelState, root: nn.Module) -> str:
 
 
 def is_due_on_cpu(forward: ForwardPass, root: nn.Module) -> bool:
-    """Whether a model on a CPU has packed for long enough to repay some traces.
+    """Whether a model on a CPU has packed for long enough to repay a trace.
 
     Only the hints count, which an engine saves, so a resumed run begins its programs where it would have.
     """
     if not forward.experience.needing_all_rows or against_programs(forward.model, root):
         return False
-    return has_repaid_on_cpu(forward, 1)
+    return num_repaid_traces(forward) >= 1
 
 
-def has_repaid_on_cpu(forward: ForwardPass, num_traces: int) -> bool:
-    """Whether programs would by now have spared a model on a CPU much more time than so many traces take."""
-    return forward.number * stacks_of(forward.model).num_modules >= num_traces * PATIENCE.modules_on_cpu
+def num_repaid_traces(forward: ForwardPass) -> float:
+    """Return how many traces of a stack are a small part of the time for which a model has run on a CPU."""
+    num_calls = forward.number * stacks_of(forward.model).num_modules
+    return num_calls // PATIENCE.modules_on_cpu if PATIENCE.modules_on_cpu else math.inf
 
 
 def may_have_attention_dropout(model: ModelState, root: nn.Module) -> bool:

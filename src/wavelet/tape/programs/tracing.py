@@ -7,12 +7,14 @@ place of the block's operators, and then repeats the block's side effects on wha
 import gc
 import threading
 import weakref
+from collections import Counter
 from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, fx, nn
+from torch.nn import functional as F
 
 from wavelet._utils._torch import dynamo
 from wavelet._utils._torch.modules import is_cache
@@ -20,18 +22,22 @@ from wavelet.tape.lazy.strides import CONTIGUOUS
 from wavelet.tape.lazy.substitute import Substitute
 from wavelet.tape.lazy.tensor import LazyTensor
 from wavelet.tape.operators.arguments import map_arguments
-from wavelet.tape.programs.program import NoProgramError, Program
+from wavelet.tape.programs.libraries import MADE_FOR_COMPILING
+from wavelet.tape.programs.program import Program
+from wavelet.tape.programs.refusals import NoProgramError
+from wavelet.tape.savings import name_of
 
 Execute = Callable[[Program, list[Tensor], list[Tensor]], Sequence[Tensor]]
 """Takes a program, its inputs, which may be lazy, and its weights. It returns the outputs."""
 _Mode = tuple[bool, bool]
 """Whether a block is in training mode, and whether it records a graph."""
 
-_SPARE_TRACES = 12
-"""The traces of a stack, beyond two for each block. Each mode, dtype and kind of mask needs one."""
+_MAX_TRACES = 16
+"""For each mode of a stack. Each dtype, kind of mask and kind of block needs one. With a cache, each block does too."""
 _MAX_FAILURES = 2
 """One block may fail for a hook of its own. After a second, the others are not tried in that mode."""
 _MAX_CAUSE = 120
+TOO_EARLY = "programs begin only in a longer run"
 _CHANGES = "the block changes from call to call"
 _KEEPS_INPUT = "the block, or a hook inside it, keeps its input"
 _NO_COMPILER = "the compiler is turned off"
@@ -75,25 +81,34 @@ class Traces:
 
     def __init__(self, num_blocks: int) -> None:
         self._guarded: dynamo.GuardedForward | None = None
-        self._num_left = 2 * num_blocks + _SPARE_TRACES
+        self._num_blocks = num_blocks
+        self._num_traces: Counter[_Mode] = Counter()
+        self._assumed: dict[tuple[Any, str], Any] = {}  # the functions that Dynamo takes for fixed, by owner and name
         self._programs: dict[Hashable, Program] = {}
         self._failures: dict[_Mode, dict[int, str]] = {}
 
     def refusal(self, block: nn.Module, number: int) -> str:
         """Return why a block has no program in its present mode, if that is known."""
-        failures = self._failures.get((block.training, torch.is_grad_enabled()), {})
+        failures = self._failures.get(_mode_of(block), {})
         if number not in failures and len(failures) >= _MAX_FAILURES:
             return next(iter(failures.values()))
         return failures.get(number, "")
 
-    def call(self, call: BlockCall, number: int, execute: Execute) -> Any:
+    def call(self, call: BlockCall, number: int, execute: Execute, num_repaid: float) -> Any:
         """Return the result of a block's forward, whose operators ``execute`` runs.
+
+        It is traced only while its mode has had fewer traces than ``num_repaid``.
 
         Raises:
             NoProgramError: Nothing has run, since there is no program or ``execute`` has refused it.
         """
+        if any(getattr(owner, name) is not function for (owner, name), function in self._assumed.items()):
+            self._guarded = None
+            self._assumed.clear()
         result = self._call_traced(call, number, execute)
         if result is dynamo.MISS:
+            if self._num_traces[_mode_of(call.block)] >= num_repaid:
+                raise NoProgramError(TOO_EARLY)
             if not dynamo.may_compile():
                 raise NoProgramError(_NO_COMPILER)
             cause = self._trace(call)
@@ -104,7 +119,7 @@ class Traces:
         return result
 
     def _refuse(self, block: nn.Module, number: int, cause: str) -> None:
-        self._failures.setdefault((block.training, torch.is_grad_enabled()), {})[number] = cause
+        self._failures.setdefault(_mode_of(block), {})[number] = cause
 
     def _call_traced(self, call: BlockCall, number: int, execute: Execute) -> Any:
         if self._guarded is None:
@@ -128,49 +143,72 @@ class Traces:
 
     def _trace(self, call: BlockCall) -> str:
         """Trace a block without running it, and return why that has failed."""
-        if self._num_left <= 0:
+        mode = _mode_of(call.block)
+        if self._num_traces[mode] >= _MAX_TRACES + (self._num_blocks if call.has_cache else 0):
             return _CHANGES
-        self._num_left -= 1
+        self._num_traces[mode] += 1
+        self._assumed |= {(type(module), "forward"): type(module).forward for module in call.block.modules()}
         self._guarded = self._guarded or dynamo.GuardedForward()
         probes: dict[int, Tensor] = {}
         call = map_arguments(call, partial(_probe, probes), Tensor)
         _mark_batch_sizes(list(probes.values()))
-        causes: list[str] = []
-        input_ids = [id(probe) for probe in probes.values()]
-        backend = partial(_compile, input_ids, self._programs, causes, call.has_cache)
+        backend = _Backend([id(probe) for probe in probes.values()], self._programs, fills_cache=call.has_cache)
         try:
-            self._guarded.trace(backend, *call)
+            self._guarded.trace(backend, backend.askers, *call)
         except _TracedError:
+            self._assumed |= {(F, name): getattr(F, name) for name in backend.operators if hasattr(F, name)}
             return ""
         except Exception as error:
             headline = " ".join(str(error).split("\n")[0].split())[:_MAX_CAUSE]
-            return causes[0] if causes else f"Dynamo cannot trace the block ({headline})"
+            return backend.refusal or f"Dynamo cannot trace the block ({headline})"
         return "the block has no operators"
 
 
-def _compile(
-    input_ids: list[int],
-    programs: dict[Hashable, Program],
-    causes: list[str],
-    fills_cache: bool,
-    graph: fx.GraphModule,
-    examples: Any,
-) -> Callable[..., Any]:
-    """Dynamo's back end. It notes why it refuses a graph, since Dynamo wraps the error."""
-    place_of = {id(example): place for place, example in enumerate(examples)}
-    try:
-        if input_ids[0] not in place_of:
+def _mode_of(block: nn.Module) -> _Mode:
+    return block.training, torch.is_grad_enabled()
+
+
+class _Backend:
+    """Dynamo's back end for one trace.
+
+    Attributes:
+        askers: The packages whose code in the block asks whether it is being compiled.
+        operators: The names of the graph's operators.
+        refusal: Why the graph is no program, since Dynamo wraps that error.
+    """
+
+    def __init__(self, input_ids: list[int], programs: dict[Hashable, Program], *, fills_cache: bool) -> None:
+        self._input_ids, self._programs, self._fills_cache = input_ids, programs, fills_cache
+        self.askers: set[str] = set()
+        self.operators: set[str] = set()
+        self.refusal = ""
+
+    def __call__(self, graph: fx.GraphModule, examples: Any) -> Callable[..., Any]:
+        try:
+            program = self._program_of(graph, examples)
+        except NoProgramError as error:
+            self.refusal = str(error)
+            raise
+        self.operators = {name_of(node.target) for node in graph.graph.nodes if node.op == "call_function"}
+        return partial(_execute, self._programs.setdefault(program.structure(), program))
+
+    def _program_of(self, graph: fx.GraphModule, examples: Any) -> Program:
+        place_of = {id(example): place for place, example in enumerate(examples)}
+        if self._input_ids[0] not in place_of:
             raise NoProgramError("the block does not compute with its first tensor")
         if dynamo.draws_in_python():
             raise NoProgramError("the block draws from Python's random generator")
-        program = Program(graph, [place_of[key] for key in input_ids if key in place_of])
+        if not self.askers <= MADE_FOR_COMPILING:
+            raise NoProgramError("the block asks whether it is being compiled")
+        for package, stores_tensor in dynamo.changes():
+            is_of_cache = self._fills_cache and package == "transformers"
+            if package not in MADE_FOR_COMPILING or (stores_tensor and not is_of_cache):
+                raise NoProgramError("the block, or a hook inside it, stores a value")
+        program = Program(graph, [place_of[key] for key in self._input_ids if key in place_of])
         # A single node could not tell the gradient of what was computed on the way. Asking for a cache's is an error.
-        if not fills_cache and (dynamo.stores_tensors() or program.intermediates):
-            raise NoProgramError("the block, or a hook inside it, stores a tensor or returns an intermediate result")
-    except NoProgramError as error:
-        causes.append(str(error))
-        raise
-    return partial(_execute, programs.setdefault(program.structure(), program))
+        if program.intermediates and not self._fills_cache:
+            raise NoProgramError("the block returns an intermediate result")
+        return program
 
 
 def _execute(program: Program, *arguments: Any) -> Sequence[Tensor]:
