@@ -10,6 +10,7 @@ from . import (
     overlap,
     processors,
     products,
+    programs,
     split_products,
     tape,
     tape_images,
@@ -32,4 +33,5 @@ MUTANTS = [
     *exact_waves.MUTANTS,
     *processors.MUTANTS,
     *tape_images.MUTANTS,
+    *programs.MUTANTS,
 ]

@@ -27,7 +27,7 @@ LATE_CHANGES = {
     "a hook for all modules": lambda: nn.modules.module.register_module_forward_hook(
         lambda module, _, output: output / 2 if type(module) is nn.Linear else None
     ),
-    "the forward of a class": lambda: mock.patch.object(nn.Linear, "forward", lambda self, x: x @ self.weight.t()),
+    "the forward of a class": lambda: mock.patch.object(nn.Linear, "forward", lambda self, x: F.linear(x, self.weight)),
     "a function of torch": lambda: mock.patch.object(F, "gelu", torch.sin),
 }
 

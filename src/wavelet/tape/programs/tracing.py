@@ -14,7 +14,6 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, fx, nn
-from torch.nn import functional as F
 
 from wavelet._utils._torch import dynamo
 from wavelet._utils._torch.modules import is_cache
@@ -25,7 +24,6 @@ from wavelet.tape.operators.arguments import map_arguments
 from wavelet.tape.programs.libraries import MADE_FOR_COMPILING
 from wavelet.tape.programs.program import Program
 from wavelet.tape.programs.refusals import NoProgramError
-from wavelet.tape.savings import name_of
 
 Execute = Callable[[Program, list[Tensor], list[Tensor]], Sequence[Tensor]]
 """Takes a program, its inputs, which may be lazy, and its weights. It returns the outputs."""
@@ -83,7 +81,7 @@ class Traces:
         self._guarded: dynamo.GuardedForward | None = None
         self._num_blocks = num_blocks
         self._num_traces: Counter[_Mode] = Counter()
-        self._assumed: dict[tuple[Any, str], Any] = {}  # the functions that Dynamo takes for fixed, by owner and name
+        self._forwards: dict[type[nn.Module], Any] = {}  # as they were traced, since Dynamo has no guard for torch's
         self._programs: dict[Hashable, Program] = {}
         self._failures: dict[_Mode, dict[int, str]] = {}
 
@@ -102,9 +100,9 @@ class Traces:
         Raises:
             NoProgramError: Nothing has run, since there is no program or ``execute`` has refused it.
         """
-        if any(getattr(owner, name) is not function for (owner, name), function in self._assumed.items()):
+        if any(kind.forward is not traced for kind, traced in self._forwards.items()):
             self._guarded = None
-            self._assumed.clear()
+            self._forwards.clear()
         result = self._call_traced(call, number, execute)
         if result is dynamo.MISS:
             if self._num_traces[_mode_of(call.block)] >= num_repaid:
@@ -147,7 +145,7 @@ class Traces:
         if self._num_traces[mode] >= _MAX_TRACES + (self._num_blocks if call.has_cache else 0):
             return _CHANGES
         self._num_traces[mode] += 1
-        self._assumed |= {(type(module), "forward"): type(module).forward for module in call.block.modules()}
+        self._forwards |= {type(module): type(module).forward for module in call.block.modules()}
         self._guarded = self._guarded or dynamo.GuardedForward()
         probes: dict[int, Tensor] = {}
         call = map_arguments(call, partial(_probe, probes), Tensor)
@@ -156,7 +154,6 @@ class Traces:
         try:
             self._guarded.trace(backend, backend.askers, *call)
         except _TracedError:
-            self._assumed |= {(F, name): getattr(F, name) for name in backend.operators if hasattr(F, name)}
             return ""
         except Exception as error:
             headline = " ".join(str(error).split("\n")[0].split())[:_MAX_CAUSE]
@@ -173,14 +170,12 @@ class _Backend:
 
     Attributes:
         askers: The packages whose code in the block asks whether it is being compiled.
-        operators: The names of the graph's operators.
         refusal: Why the graph is no program, since Dynamo wraps that error.
     """
 
     def __init__(self, input_ids: list[int], programs: dict[Hashable, Program], *, fills_cache: bool) -> None:
         self._input_ids, self._programs, self._fills_cache = input_ids, programs, fills_cache
         self.askers: set[str] = set()
-        self.operators: set[str] = set()
         self.refusal = ""
 
     def __call__(self, graph: fx.GraphModule, examples: Any) -> Callable[..., Any]:
@@ -189,7 +184,6 @@ class _Backend:
         except NoProgramError as error:
             self.refusal = str(error)
             raise
-        self.operators = {name_of(node.target) for node in graph.graph.nodes if node.op == "call_function"}
         return partial(_execute, self._programs.setdefault(program.structure(), program))
 
     def _program_of(self, graph: fx.GraphModule, examples: Any) -> Program:
