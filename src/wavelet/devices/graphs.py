@@ -1,6 +1,5 @@
 """CUDA graphs that share a pool of memory, and the position of a GPU's random generator."""
 
-import gc
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
@@ -9,6 +8,7 @@ from typing import NamedTuple
 import torch
 
 from wavelet._utils._torch.cuda_graphs import release_cublas_workspaces
+from wavelet._utils.garbage import without_collections
 
 _MAX_RESERVED_SHARE = 0.9
 """The share of a GPU's memory up to which a pool may grow. The rest is for the driver and the graphs."""
@@ -30,7 +30,8 @@ class GraphPool:
         graph = torch.cuda.CUDAGraph()
         # A workspace that outlives its graph would be shared with the next, and be freed with either.
         release_cublas_workspaces()
-        with torch.cuda.stream(_capture_stream(self.device)), _without_collection():
+        # A collection could destroy an old graph, whose calls to CUDA would end the capture.
+        with torch.cuda.stream(_capture_stream(self.device)), without_collections():
             # Other threads, such as the one that pins a loader's batches, may go on using CUDA.
             graph.capture_begin(self._handle, capture_error_mode="thread_local")
             try:
@@ -44,18 +45,6 @@ class GraphPool:
             graph.capture_end()
         self._first = self._first or graph  # torch gives a pool up for good once it has no graph
         return graph, result
-
-
-@contextmanager
-def _without_collection() -> Iterator[None]:
-    """A collection could destroy an old graph, whose calls to CUDA would end the capture."""
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            gc.enable()
 
 
 @cache

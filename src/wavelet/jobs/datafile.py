@@ -3,12 +3,12 @@
 A ``request`` holds the user's options. `data/table_examples.py` turns the records of the files into examples.
 """
 
-import gc
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
+from wavelet._utils.garbage import without_collections
 from wavelet._utils.text.terminal import printable
 from wavelet.jobs.data import image_tables, true_labels
 from wavelet.jobs.data.examples import DataRequest, Examples, check_form
@@ -20,18 +20,6 @@ from wavelet.jobs.data.sources import EVALUATED_DATA, VALIDATION_DATA, find_file
 from wavelet.jobs.data.table_examples import TableReader, offer_columns
 from wavelet.jobs.data.tables import NoHeader
 from wavelet.jobs.data.wrapped import check_not_wrapped
-
-
-@contextmanager
-def _without_collections() -> Iterator[None]:
-    """Pause the garbage collector. Records form no cycles, and its passes make large files slower per line."""
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            gc.enable()
 
 
 @contextmanager
@@ -54,7 +42,7 @@ def read_request(sources: Sequence[Path], request: DataRequest) -> Examples:
     return run_reader(lambda: _read_sources(sources, request), request)
 
 
-@_without_collections()
+@without_collections()  # records form no cycles, and the collector's passes make large files slower per line
 def run_reader[Data](read: Callable[[], Data], request: DataRequest) -> Data:
     """Return what `read` returns. Its errors, and a lack of memory, become a ValueError that is safe to print."""
     try:
