@@ -16,12 +16,14 @@ from .subjects import all_subjects
 MIN_CASES, MAX_CASES = 25, 500
 """An operator gets further cases until all of its entries have answered one."""
 MAX_CASES_OF_FAULT = 300
+ONLY_ON_GPU = {"attend_texts"}
+"""`tests/tape/test_gpu.py` generates the calls of these rules."""
 SUBJECTS = {subject.name: subject for subject in all_subjects()}
 
 
 def check(subject):
     assert subject.generate is not None, f"{subject.name} needs a generator in calls.py or libraries.py"
-    unanswered = subject.entries
+    unanswered = subject.entries - ONLY_ON_GPU
     for seed in range(MAX_CASES):
         unanswered -= compare(subject, seed)
         if seed + 1 >= MIN_CASES and not unanswered:

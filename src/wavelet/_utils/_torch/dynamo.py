@@ -117,7 +117,7 @@ def _unseen_by_user() -> Iterator[None]:
             counters.update(before)
 
 
-class Change(NamedTuple):
+class SideEffect(NamedTuple):
     """What a traced forward does to an object that existed before it.
 
     Args:
@@ -129,7 +129,7 @@ class Change(NamedTuple):
     stores_tensor: bool
 
 
-def changes() -> list[Change]:
+def changes() -> list[SideEffect]:
     """Return the side effects of the forward that is being traced. Only a back end may ask."""
     from torch._dynamo.symbolic_convert import InstructionTranslator
     from torch._dynamo.variables import TensorVariable, VariableTracker
@@ -146,7 +146,7 @@ def changes() -> list[Change]:
         else:
             continue
         package = type(getattr(changed, "value", None)).__module__.partition(".")[0]
-        found.append(Change(package, any(issubclass(type(value), TensorVariable) for value in stored)))
+        found.append(SideEffect(package, any(issubclass(type(value), TensorVariable) for value in stored)))
     return found
 
 

@@ -105,4 +105,4 @@ def _install(replacement: Callable[..., None], stack: ExitStack) -> None:
 
 
 FUSED_ADAM = Patch("fused adam", partial(_install, _adam))
-FUSED_ADAM_ON_GPU = Patch("fused adam on a GPU", partial(_install, _adam_on_gpu))
+FUSED_ADAM_ON_GPU = Patch("fused adam on gpu", partial(_install, _adam_on_gpu))
