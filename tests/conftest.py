@@ -30,6 +30,7 @@ from wavelet._utils._torch.profiler import quiet_profiler
 from wavelet.batch import cost
 from wavelet.devices import cpu
 from wavelet.engine import autotune
+from wavelet.integrations.summary import SUMMARY
 from wavelet.testing import as_large_model
 from wavelet.tools.bench import launch
 
@@ -88,6 +89,13 @@ def _default_start_method():
     before = context._default_context
     yield
     context._default_context = before
+
+
+@pytest.fixture(autouse=True)
+def _empty_summary():
+    """The launcher counts for the whole process, so a test would find the counts of the tests before it."""
+    yield
+    SUMMARY.report()
 
 
 @pytest.fixture(autouse=True, scope="module")

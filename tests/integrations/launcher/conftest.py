@@ -3,14 +3,13 @@ import pytest
 from wavelet.integrations.summary import SUMMARY
 
 
-@pytest.fixture(autouse=True)
+@pytest.fixture
 def summary(capsys):
-    """A function that returns what the process would print at its exit. No count outlasts its test."""
+    """A function that returns what the process would print at its exit."""
 
     def report():
         capsys.readouterr()
         SUMMARY.report()
         return capsys.readouterr().err
 
-    yield report
-    SUMMARY.report()
+    return report
