@@ -102,10 +102,10 @@ test-upstream: .venv/ready  ## other projects' own tests with Wavelet: [LIGHTNIN
 	$(BIN)/python -m tests.upstream --lightning="$(LIGHTNING)" --trl="$(TRL)" \
 		--sentence-transformers="$(SENTENCE_TRANSFORMERS)" $(UPSTREAM_OPTIONS)
 
-TORCH_VERSIONS ?= 2.16.0
+TORCH_VERSIONS ?= 2.13.0
 VERSION_TESTS ?= tests/compat tests/checkpoints tests/exchange tests/exact_waves tests/engine tests/waves tests/tape tests/_utils
 
-torch-versions: $(TORCH_VERSIONS:%=test-torch-%)  ## the core tests on the newest torch (gigabytes)
+torch-versions: $(TORCH_VERSIONS:%=test-torch-%)  ## the core tests on the oldest torch that we allow (gigabytes)
 
 test-torch-%:
 	$(PYTHON) -m venv .venv/torch-$*

@@ -41,7 +41,7 @@ def patchable():
 
 def train(update, fails):
     """Return the patches that were installed during the forwards."""
-    model, seen = Text(reentrant=False), Log()
+    model, seen = Text(reentrant=False, dropout=0.1), Log()
 
     def loss(model, batch):
         seen.extend(name for name, patch in PATCHES.items() if patch._num_users)

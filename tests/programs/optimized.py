@@ -47,16 +47,9 @@ class Loop(Training):
         }
 
     def may_be_refused_with(self, error):
-        """Whether this step does one of the two things for which no replay can give torch's gradient."""
-        if is_write_before_backward(error, self.loss):
-            return True
+        """Whether this step does the one thing for which no replay can give torch's gradient."""
         hooks_used_tokens = scale_the_gradient in self.changes.current[1:]
-        return "a hook was added" in str(error) and hooks_used_tokens
-
-
-def is_write_before_backward(error, loss):
-    """Whether the error is due to a memory bank that is overwritten between its layer and the backward."""
-    return "written through .data" in str(error) and "memory bank" in loss.events
+        return "a hook that was added" in str(error) and hooks_used_tokens
 
 
 def _vector(tensors):
@@ -68,7 +61,7 @@ def compare_optimized(seed):
 
     That is "skipped" if its linear layers multiplied less than the plain loop's, with " and replayed" if a tape was
     replayed too. Otherwise it is "replayed" or "whole", or "no text" for a program that has no padding to skip. A
-    program that ends in one of two documented errors is "refused".
+    program that ends in the documented error is "refused".
     """
     program = Program.of(seed)
     plain, ours = Loop(program), Loop(program, random.Random(f"options {seed}").choice(OPTIONS))

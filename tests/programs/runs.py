@@ -10,7 +10,7 @@ import wavelet
 
 from .evaluations import compare_evaluations
 from .front_ends import FRONT_ENDS
-from .optimized import compare_optimized, is_write_before_backward
+from .optimized import compare_optimized
 from .program import STEPS, TOLERANCE_IN_16_BITS, TOLERANCES, Program, Training, compare, outcome_of
 
 
@@ -77,9 +77,6 @@ def compare_through(front_end, seed):
             logs, schedules = train(ours, options)
         except wavelet.BudgetError:
             return "refused"
-        except wavelet.LazyTensorError as error:
-            assert is_write_before_backward(error, ours.loss), f"{error} in {program}"
-            return "wrote before the backward"
 
     if front_end == "launcher" and "budget" not in options:
         assert len(ours.loss.calls) == len(plain.loss.calls), program

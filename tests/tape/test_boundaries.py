@@ -2,15 +2,19 @@
 
 import copy
 from contextlib import ExitStack
+from functools import partial, wraps
+from unittest import mock
 
 import pytest
 import torch
 from torch import nn
+from torch.nn import functional as F
 from torch.nn.parallel import DistributedDataParallel
 
 import wavelet
 from tests.support.torch_versions import needs_torchscript
 from wavelet._utils._torch import functions
+from wavelet.tape.lazy.tensor import LazyTensor
 
 from .models import IDS, MASK, Encoder, assert_close, assert_same, gradients, of_all, of_real, run, update
 
@@ -120,9 +124,69 @@ def test_constructors_in_cpp_get_true_values():
     assert_same(program, replays=True)
 
 
-def test_a_transform_of_an_output_that_would_lose_its_gradient_is_refused():
+TAKERS = {
+    "vmap": torch.vmap(torch.sin),
+    "grad": torch.func.grad(lambda outputs: outputs.sin().sum()),
+    "jvp": lambda outputs: torch.func.jvp(torch.sin, (outputs,), (outputs,))[1],
+    "cond": lambda outputs: torch.cond(outputs[0, 0, 0] > 0, torch.sin, torch.cos, (outputs,)),
+    "cond with closures": lambda outputs: torch.cond(torch.tensor(True), lambda: outputs * 2, lambda: outputs + 1),
+    "while_loop": lambda outputs: torch.while_loop(
+        lambda count, _: count < 2, lambda count, x: (count + 1, x.sin()), (torch.tensor(0), outputs)
+    )[1],
+}
+
+
+@pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor that is not a leaf")
+@pytest.mark.parametrize("is_inside", [False, True])
+@pytest.mark.parametrize("take", TAKERS.values(), ids=TAKERS)
+def test_a_transform_or_a_higher_order_operator_takes_a_lazy_tensor_with_its_gradient(take, is_inside):
+    def program(model):
+        if is_inside:
+            model.head.register_forward_hook(lambda _, __, outputs: take(outputs))
+        return gradients(model, of_all(run(model) if is_inside else take(run(model))))
+
+    assert_same(program, replays=True)
+
+
+def test_other_code_that_would_lose_the_gradient_of_an_output_is_refused():
+    outputs = run(wavelet.optimize(Encoder()))
     with pytest.raises(wavelet.LazyTensorError, match=r"C\+\+ code passes .*model, skip=False"):
-        torch.vmap(torch.sin)(run(wavelet.optimize(Encoder())))
+        with torch._C.DisableTorchFunctionSubclass():
+            outputs.sin()
+
+
+def is_tensor(value):
+    return type(value) is torch.Tensor
+
+
+TYPE_TESTS = {
+    "equal": lambda output: type(output) == torch.Tensor,  # noqa: E721
+    "helper": partial(is_tensor),
+    "generator": lambda output: all(type(each) in {torch.Tensor} for each in [output]),
+    "name": lambda output: type(output).__name__ == "Tensor",
+    "class": lambda output: output.__class__ is torch.Tensor,
+}
+
+
+@pytest.mark.parametrize("test", TYPE_TESTS.values(), ids=TYPE_TESTS)
+def test_a_hook_that_tests_a_type_takes_the_plain_loops_branch_without_a_replay(test):
+    def program(model):
+        seen = []
+        model.layers[0].register_forward_hook(lambda _, __, output: seen.append(test(output)))
+        model.layers[1].register_forward_pre_hook(lambda _, args: seen.append(test(args[0])))
+        return gradients(model, of_real(run(model))), seen
+
+    assert_same(program, replays=False)
+
+
+@pytest.mark.parametrize(("owner", "name"), [(F, "layer_norm"), (F, "linear"), (torch.Tensor, "tanh")])
+def test_an_operator_that_the_program_has_replaced_runs_once(owner, name):
+    plain, original = Encoder(), getattr(owner, name)
+    model = wavelet.optimize(copy.deepcopy(plain))
+    with mock.patch.object(owner, name, wraps(original)(lambda *args, **kwargs: 2 * original(*args, **kwargs))):
+        assert_close(*(gradients(each, of_real(run(each))) for each in (model, plain)))
+    assert f".{name}" in str(wavelet.savings(model))
+    assert isinstance(run(model), LazyTensor)
 
 
 def test_a_transform_around_the_model_is_left_to_torch():

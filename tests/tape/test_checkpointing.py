@@ -149,3 +149,14 @@ def test_a_forward_without_a_backward_frees_its_blocks(reentrant):
         assert seen[0]() is None
     finally:
         gc.enable()
+
+
+def test_composable_checkpointing_that_was_imported_before_wavelet_began():
+    from torch.distributed._composable import checkpoint as composable
+
+    def program(model):
+        for layer in model.layers:
+            composable(layer)
+        return gradients(model, of_real(run(model)))
+
+    assert_same(program, replays=False)

@@ -98,10 +98,35 @@ def test_a_hook_changes_the_gradient_until_it_is_removed(is_late):
     assert_same(program)
 
 
+@with_each_loss
+def test_a_late_hook_sees_the_whole_gradient_once(loss):
+    def program(model):
+        outputs, seen = run(model), []
+        value = loss(outputs)
+        outputs.register_hook(seen.append)
+        return gradients(model, value), seen
+
+    assert_same(program)
+
+
+def test_late_hooks_change_the_gradient_of_tensors_whose_tokens_and_padding_were_used_apart():
+    def program(model):
+        hidden = []
+        model.layers[0].register_forward_hook(lambda _, __, output: hidden.append(output))
+        first = run(model)
+        second = run(model) + hidden[0][REAL].mean()  # whose true tensor's graph leads to a piece of the first
+        value = of_real(first) + of_real(second)
+        hidden[0].retain_grad()
+        for tensor in hidden[0], second, second:
+            tensor.register_hook(lambda gradient: gradient.clamp(max=0.1) + 0.01)
+        return gradients(model, value + of_all(hidden[0]) + of_all(second)), hidden[0].grad
+
+    assert_same(program)
+
+
 @pytest.mark.parametrize(
     ("loss", "add_hook", "cause"),
     [
-        (LOSSES["both graphs"], lambda outputs: outputs.register_hook(torch.neg), "used apart"),
         (of_real, lambda outputs: outputs.register_hook(lambda gradient: gradient + 1), "gives the padding"),
         (of_real, lambda outputs: outputs.grad_fn.register_prehook(lambda _: None), "the node"),
     ],
@@ -110,7 +135,7 @@ def test_a_late_hook_that_cannot_see_the_whole_gradient_is_refused(loss, add_hoo
     outputs = run(wavelet.optimize(Encoder()))
     value = loss(outputs)
     add_hook(outputs)
-    with pytest.raises(wavelet.LazyTensorError, match=f"{cause}.*model, skip=False"):
+    with pytest.raises(wavelet.LazyTensorError, match=f"{cause}.*model, skip=False.*wavelet run --no-skip"):
         value.backward()
 
 

@@ -5,6 +5,7 @@ import gc
 import sys
 import threading
 import weakref
+from functools import partial
 
 import numpy
 import psutil
@@ -109,14 +110,83 @@ def test_an_operand_that_autograd_does_not_need_may_change_before_the_backward()
     assert_same(program)
 
 
+UNSEEN_WRITES = {
+    "write": lambda weight: weight.data.mul_(2),
+    "assignment": lambda weight: setattr(weight, "data", 2 * weight.data),
+}
+
+
+@pytest.mark.parametrize("write", UNSEEN_WRITES)
+@pytest.mark.parametrize("loss", [of_real, of_all])
 @pytest.mark.parametrize("is_frozen", [False, True])
-def test_an_unseen_write_before_a_late_operator_refuses_the_backward(is_frozen):
+def test_the_backward_of_a_late_operator_reads_an_unseen_write(is_frozen, loss, write):
+    def program(model):
+        model.head.requires_grad_(not is_frozen)
+        outputs = run(model)
+        for weight in model.head.weight, model.layers[1].norm.weight:
+            UNSEEN_WRITES[write](weight)
+        return gradients(model, value := loss(outputs)), value
+
+    assert_same(program, wide)
+
+
+def test_an_average_may_be_swapped_in_and_out_and_a_running_mean_updated_before_the_backward():
+    def program(model):
+        centre, own = torch.ones(40), model.head.weight.data.clone()
+        outputs = run(model) - centre
+        centre.data.mul_(0.5)
+        model.head.weight.data.zero_()
+        value = of_all(outputs)
+        model.head.weight.data.copy_(own)
+        return gradients(model, value), value
+
+    assert_same(program, wide, replays=True)
+
+
+ADDRESSES = {
+    "weight": lambda weight: weight.data_ptr(),
+    "data": lambda weight: weight.data.data_ptr(),
+    "storage": lambda weight: weight.untyped_storage().data_ptr(),
+}
+
+
+@pytest.mark.parametrize("address", ADDRESSES.values(), ids=ADDRESSES)
+def test_a_weight_whose_address_was_taken_stays_there_while_outputs_outlive_its_updates(address):
     model = wavelet.optimize(wide())
-    model.head.requires_grad_(not is_frozen)
+    known, other = model.head.weight, model.layers[0].heads.weight
+    first, first_of_other = address(known), address_of(other)
     outputs = run(model)
-    model.head.weight.data.mul_(2)
-    with pytest.raises(wavelet.LazyTensorError, match=r"written through \.data"):
-        of_real(outputs).backward()
+    of_real(outputs).backward()
+    update(model)
+    assert address(known) == first
+    assert address_of(other) != first_of_other, "the tape has not shared the other weights"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux says which memory is a mapped file")
+@pytest.mark.parametrize("library", ["torch", "safetensors"])
+def test_under_the_launcher_a_pretrained_weight_stays_if_its_address_was_taken(library, tmp_path):
+    from safetensors.torch import load_file, save_file
+
+    save, load = (torch.save, partial(torch.load, mmap=True)) if library == "torch" else (save_file, load_file)
+    save(wide().state_dict(), tmp_path / "weights")
+    with wavelet.patch():
+        model = wide()
+        model.load_state_dict(load(tmp_path / "weights"), assign=True)
+        address = model.head.weight.data_ptr()
+        run(model)
+    assert model.head.weight.data_ptr() == address
+    assert model.layers[0].heads.weight.untyped_storage().resizable()
+
+
+def test_a_mapped_array_shows_the_training_of_its_weight(tmp_path):
+    model = wide()
+    numpy.save(tmp_path / "weight.npy", start := model.head.weight.detach().numpy())
+    array = numpy.load(tmp_path / "weight.npy", mmap_mode="c")
+    model.head.weight = nn.Parameter(torch.from_numpy(array))
+    of_real(run(wavelet.optimize(model))).backward()
+    update(model)
+    assert (array == model.head.weight.detach().numpy()).all()
+    assert (array != start).any()
 
 
 def test_pretrained_weights_leave_their_file_once_unless_something_shares_them(tmp_path):
@@ -155,8 +225,8 @@ def test_an_embedding_table_stays_in_its_file_unless_a_product_shares_it(is_tied
 
 @pytest.mark.skipif(not mapped_weights._PAGE_MAP.exists(), reason="nothing says which pages have been written")
 def test_moved_weights_release_their_pages_unless_those_were_written(tmp_path):
-    numpy.save(path := tmp_path / "weights.npy", numpy.ones((3, 2001, 2001), numpy.float32))
-    table, clean, written = numpy.load(path, mmap_mode="c")
+    torch.save(torch.ones(3, 2001, 2001), path := tmp_path / "weights.pt")
+    table, clean, written = torch.load(path, mmap=True).numpy()
     written[1000, 1000] = 2
     model = nn.Sequential(nn.Embedding(1, 1), nn.Linear(1, 1), nn.Linear(1, 1))
     for layer, array in zip(model, (table, clean, written), strict=True):

@@ -19,6 +19,11 @@ _WORD_BYTES = 8
 """The size of the raw numbers that NumPy's generator draws."""
 
 
+def draw_seed(generator: torch.Generator | None = None) -> int:
+    """Draw the seed of a mask, which advances the generator, by default torch's, by one number."""
+    return int(torch.randint(_NUM_SEEDS, (), device="cpu", generator=generator))
+
+
 class Mask(NamedTuple):
     """The mask of one call of dropout."""
 
@@ -27,8 +32,8 @@ class Mask(NamedTuple):
 
     @classmethod
     def draw(cls, rate: float) -> Mask:
-        """Draw the seed of a new mask, which advances torch's generator by one number."""
-        return cls(rate, int(torch.randint(_NUM_SEEDS, (), device="cpu")))
+        """Draw a new mask from torch's generator."""
+        return cls(rate, draw_seed())
 
     def apply(self, values: Tensor) -> Tensor:
         """Zero the dropped elements of ``values``, and scale up the others."""

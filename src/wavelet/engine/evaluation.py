@@ -6,8 +6,8 @@ from functools import partial
 
 from wavelet.tape.entry.adoption import Adopter
 from wavelet.tape.entry.scopes import Scope, leave_alone, on_this_thread
-from wavelet.tape.forward import Switches
 from wavelet.tape.savings import Savings
+from wavelet.tape.switches import Switches
 from wavelet.waves.schedules import Schedule
 from wavelet.waves.schedules.whole import whole_batch
 

@@ -9,8 +9,8 @@ from torch import nn
 from wavelet.devices import move
 from wavelet.engine.evaluation import FastEvaluation
 from wavelet.tape.entry.scopes import ModelScope
-from wavelet.tape.forward import Switches
 from wavelet.tape.savings import Savings
+from wavelet.tape.switches import Switches
 from wavelet.waves.schedules import Schedule
 
 

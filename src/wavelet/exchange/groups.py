@@ -28,7 +28,8 @@ def private_group(
 ) -> dist.ProcessGroup:
     """Create another group of the ranks of ``like``, or of all ranks. Only its members call this."""
     if like is None:
-        group: dist.ProcessGroup = dist.new_group(timeout=timeout, backend=backend, group_desc="wavelet")
+        group = dist.new_group(timeout=timeout, backend=backend, group_desc="wavelet")
+        assert isinstance(group, dist.ProcessGroup)  # only a rank that is no member gets something else
         return group
     members = dist.get_process_group_ranks(like)
     return named_group(next_name("group", members), members, backend, timeout)

@@ -1,5 +1,7 @@
 """The errors of an optimized model."""
 
+from wavelet.tape.switches import flag_for
+
 
 class LazyTensorError(RuntimeError):
     """Neither skipping the padding nor computing it afterwards can give torch's result.
@@ -14,7 +16,11 @@ class LazyTensorError(RuntimeError):
 
     def __str__(self) -> str:
         cause, switch = self.args
-        return f"Wavelet cannot give torch's result, because {cause}. Call wavelet.optimize(model, {switch})."
+        flags = " ".join(flag_for(setting.removesuffix("=False"), False) for setting in switch.split(", "))
+        return (
+            f"Wavelet cannot give torch's result, because {cause}. Call wavelet.optimize(model, {switch}), "
+            f"or use wavelet run {flags}."
+        )
 
 
 class AuditError(RuntimeError):

@@ -2,7 +2,6 @@
 
 import threading
 from collections.abc import Callable, Hashable
-from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -13,22 +12,9 @@ from wavelet._utils._torch.tensors import has_expanded_weight
 from wavelet.tape.hints.learning import Experience
 from wavelet.tape.recording.held import HeldTensor, TensorMemo
 from wavelet.tape.savings import Savings
+from wavelet.tape.switches import Switches
 
 _HANDLERS: dict[Any, list[Callable[..., Any]]] = {}
-
-
-@dataclass(frozen=True)
-class Switches:
-    """The options of `wavelet.optimize`, which documents them."""
-
-    skip: bool | None = None
-    fast_dropout: bool = True
-    chunk_loss: bool = True
-    channels_last: bool = True
-    fast_attention: bool = True
-    fast_products: bool = True
-    fast_convolutions: bool = True
-    audit: int | None = None
 
 
 class ModelState:

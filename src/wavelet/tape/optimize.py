@@ -11,15 +11,18 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 
+from wavelet._utils._torch.addresses import ADDRESSES
 from wavelet._utils._torch.boundaries import Interceptors
 from wavelet._utils._torch.copy_on_write import end_sharing, make_resizing_safe
 from wavelet._utils._torch.interception import without_modes
 from wavelet._utils._torch.patches import Patch
 from wavelet.tape.boundaries import checkpointing, interceptors
+from wavelet.tape.boundaries.types_in_hooks import TYPES_IN_HOOKS
 from wavelet.tape.entry import modules
 from wavelet.tape.entry.mapped_weights import move_out_of_mapped_files
-from wavelet.tape.forward import ModelState, Switches
+from wavelet.tape.forward import ModelState
 from wavelet.tape.savings import Savings
+from wavelet.tape.switches import Switches, require_boolean
 
 if TYPE_CHECKING:
     from wavelet.exact_waves.ddp import DdpWaves
@@ -29,7 +32,8 @@ _INTERCEPTORS = Interceptors(
     function=interceptors.apply_function,
     script=interceptors.call_script,
     checkpoint=checkpointing.checkpoint,
-    new_data=interceptors.new_data,
+    ordinary=interceptors.ordinary,
+    higher_order=interceptors.call_higher_order,
     ddp_output=interceptors.pass_through_ddp,
 )
 
@@ -37,6 +41,8 @@ _INTERCEPTORS = Interceptors(
 def _install(stack: ExitStack) -> None:
     _INTERCEPTORS.install(stack)
     make_resizing_safe(stack)
+    stack.enter_context(ADDRESSES.applied())
+    stack.enter_context(TYPES_IN_HOOKS.applied())
 
 
 _PATCH = Patch("tape", _install)
@@ -96,22 +102,17 @@ def optimize[Model: nn.Module](
         ValueError: ``audit`` is not a positive whole number.
     """
     _require_module(model)
-    if audit is not None and (type(audit) is not int or audit < 1):
-        raise ValueError(f"audit must be a number of forwards from 1 on, or None, but it is {audit!r}.")
-    switches = Switches(
+    switches = Switches.of(
         skip=skip,
         fast_dropout=fast_dropout,
         chunk_loss=chunk_loss,
         fast_attention=fast_attention,
         fast_products=fast_products,
         channels_last=channels_last,
-        fast_convolutions=channels_last if fast_convolutions is None else fast_convolutions,
+        fast_convolutions=fast_convolutions,
         audit=audit,
     )
-    for name, value in (vars(switches) | {"waves": waves}).items():
-        is_optional = name == "audit" or (name == "skip" and value is None)
-        if not is_optional and not isinstance(value, bool):
-            raise TypeError(f"{name} must be True or False, but it is {value!r}.")
+    require_boolean("waves", waves)
     _end_waves(model)
     mark = _Mark(new_state(model, switches))
     if waves:
@@ -163,9 +164,7 @@ def new_state(model: nn.Module, switches: Switches) -> ModelState:
 
 def keep_patched(owner: object) -> None:
     """Intercept torch's calls for as long as an object lives."""
-    lease = ExitStack()
-    lease.enter_context(_PATCH.applied())
-    weakref.finalize(owner, lease.close).atexit = False
+    _PATCH.apply_during_life_of(owner)
 
 
 def _patched_state(switches: Switches, mean_weight_size: float, padding_ids: frozenset[int]) -> ModelState:

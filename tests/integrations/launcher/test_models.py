@@ -226,18 +226,20 @@ class Recurrent(nn.Module):
 def test_a_model_may_store_the_apply_of_a_custom_function_before_the_first_call():
     def gradients():
         torch.manual_seed(0)
-        model, reverse, kinds = Text().eval(), Reversed.apply, set()
+        model, reverse, are_lazy = Text().eval(), Reversed.apply, set()
         first = next(layer for layer in model.modules() if isinstance(layer, nn.Linear))
-        first.register_forward_hook(lambda _, __, output: kinds.add(type(output)) or reverse(output))
-        return torch.autograd.grad(next_token(model, texts(0)), first.weight), kinds
+        first.register_forward_hook(
+            lambda _, __, output: are_lazy.add(isinstance(output, LazyTensor)) or reverse(output)
+        )
+        return torch.autograd.grad(next_token(model, texts(0)), first.weight), are_lazy
 
     wanted, _ = gradients()
     gc.collect()
     earlier_users = APPLY._num_users  # such as the models of other tests
     with wavelet.patch():
         assert APPLY._num_users == earlier_users + 1, "only torch 2.14 and later would fail without this"
-        found, kinds = gradients()
-    assert LazyTensor in kinds
+        found, are_lazy = gradients()
+    assert True in are_lazy
     torch.testing.assert_close(found, wanted)
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
+import wavelet
 from tests.exchange.ranks import command
 from wavelet.tools.cli.app import run
 
@@ -114,3 +115,35 @@ def test_the_command_is_listed_and_can_be_called_from_python(tmp_path, capsys):
     assert run(["run", "--budget", "1x", str(tmp_path / "script.py"), "--help"]) == 7
     assert run(["--help"]) == 0
     assert "Run a script" in capsys.readouterr().out
+
+
+SWITCHED = """
+import sys, torch, wavelet
+from tests.tape.models import Encoder, run
+from wavelet.integrations.launcher.patch import CommandPatch
+from wavelet.testing import as_large_model
+
+def dropped(model):
+    torch.manual_seed(0)
+    return run(model)
+
+model = Encoder(dropout=0.3)
+with as_large_model():
+    found = dropped(model)
+assert type(found) is torch.Tensor
+CommandPatch.active().undo()
+torch.testing.assert_close(found, dropped(model))
+"""
+
+
+def test_the_flags_are_the_switches_of_optimize(tmp_path):
+    (tmp_path / "script.py").write_text(SWITCHED)
+    done = python("-m", "wavelet", "run", "--no-skip", "--no-fast-dropout", "--audit", 1, tmp_path / "script.py")
+    assert "1 without skipping, since skipping is turned off" in done.stderr
+
+
+def test_a_wrong_switch_is_refused_at_once():
+    with pytest.raises(TypeError, match="skipp"):
+        wavelet.patch(skipp=False)
+    with pytest.raises(TypeError, match="chunk_loss must be True or False"):
+        wavelet.patch(chunk_loss=0)

@@ -159,9 +159,9 @@ def test_an_existing_trainer_can_be_pickled_and_an_error_leaves_it_as_it_was():
 
 def test_ranks_that_restart_under_hydra_get_the_launcher(monkeypatch):
     monkeypatch.setattr(subprocess_script, "_hydra_subprocess_cmd", lambda _: (["python", "-m", "train"], "folder"))
-    with CommandPatch({}, ["--budget=1x"]):
+    with CommandPatch({"budget": "1x", "chunk_loss": False}):
         words, folder = subprocess_script._hydra_subprocess_cmd(1)
-    assert (" ".join(words), folder) == ("python -m wavelet run --budget=1x -m train", "folder")
+    assert (" ".join(words), folder) == ("python -m wavelet run --budget=1x --no-chunk-loss -m train", "folder")
 
 
 def on_ranks():

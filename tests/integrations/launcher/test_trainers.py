@@ -121,7 +121,7 @@ def test_a_class_of_another_layout_gets_the_budget_and_a_final_one_gains_without
 
 
 def test_a_patch_in_a_launched_script_keeps_the_commands_budget():
-    with CommandPatch({"budget": "1GiB"}, []), wavelet.patch() as patch:
+    with CommandPatch({"budget": "1GiB"}), wavelet.patch() as patch:
         assert patch.options == {"budget": "1GiB"}
 
 

@@ -25,9 +25,9 @@ MUTANTS = [
     mutant(
         "unseen-write",
         "recording/held",
-        "result.register_hook(_refuse_gradient)",
+        "result.register_hook(self._repeat_writes)",
         "pass",
-        "test_tape.py::test_an_unseen_write_before_a_late_operator_refuses_the_backward[True]",
+        "test_tape.py::test_the_backward_of_a_late_operator_reads_an_unseen_write[True-of_real-write]",
     ),
     Mutant(
         "tape-foreign-view",

@@ -2,10 +2,11 @@
 
 from torch import nn
 
-from wavelet.tape.forward import ForwardPass, Switches
+from wavelet.tape.forward import ForwardPass
 from wavelet.tape.kernels import products
 from wavelet.tape.optimize import new_state
 from wavelet.tape.savings import Savings
+from wavelet.tape.switches import Switches
 
 
 def by_kernel(func, args, **kwargs):

@@ -54,3 +54,63 @@ def test_without_the_fast_dropout_the_masks_are_torchs(is_eager, reads):
 
 def test_outside_the_model_the_mask_is_torchs():
     assert_same(lambda model: gradients(model, of_real(F.dropout(run(model).mT, 0.5).mT)), replays=False)
+
+
+class Dropping(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layer = torch.nn.Linear(32, 32)
+
+    def drop(self, x):
+        heads = x.unflatten(-1, (2, 16)).transpose(1, 2)
+        attended = F.scaled_dot_product_attention(heads, heads, heads, dropout_p=0.25).transpose(1, 2).flatten(2)
+        return F.dropout(attended, 0.5) + F.dropout(x, 0.25)
+
+    def forward(self, x):
+        x = self.layer(x)
+        self.state = torch.get_rng_state()
+        return self.drop(x)
+
+
+def in_a_backward(repeat, x):
+    results, leaf = [], torch.zeros((), requires_grad=True)
+    leaf.register_hook(lambda _: results.append(repeat(x)))
+    leaf.backward()
+    return results[0]
+
+
+def in_a_custom_function(repeat, x):
+    return type("Repeat", (torch.autograd.Function,), {"forward": staticmethod(lambda _, x: repeat(x))}).apply(x)
+
+
+PLACES = {
+    "outside any module": lambda repeat, x: repeat(x),
+    "backward": in_a_backward,
+    "custom function": in_a_custom_function,
+    "jvp": lambda repeat, x: torch.func.jvp(repeat, (x,), (x,))[0],
+    "inference mode": lambda repeat, x: torch.inference_mode()(repeat)(x),
+}
+
+
+@pytest.mark.parametrize("place", PLACES.values(), ids=PLACES)
+def test_dropout_that_is_repeated_outside_a_forward_gets_the_forwards_masks(place):
+    model, inputs = wavelet.optimize(Dropping()), torch.randn(4, 9, 32)
+    first, after_first = model(inputs), torch.rand(1)
+    assert {"fast dropout", "fast attention"} <= set(wavelet.savings(model).kernels)
+    torch.set_rng_state(model.state)
+    assert_close(place(model.drop, F.linear(inputs, model.layer.weight, model.layer.bias).detach()), first)
+    assert torch.rand(1) == after_first
+
+
+def test_a_run_that_begins_anew_from_the_same_seed_gets_torchs_masks():
+    def dropped():
+        torch.manual_seed(1)
+        return F.dropout(torch.ones(4, 9, 32), 0.25)
+
+    wanted, model = dropped(), wavelet.optimize(torch.nn.Sequential(torch.nn.Linear(32, 32), torch.nn.Dropout(0.25)))
+    torch.manual_seed(1)
+    model(torch.ones(4, 9, 32))
+    assert not torch.equal(dropped(), wanted)
+    for _ in range(10):
+        torch.optim.SGD(model.parameters()).step()
+    assert torch.equal(dropped(), wanted)

@@ -7,11 +7,10 @@ from typing import Any, NamedTuple
 import torch
 from torch._C import _autograd
 from torch._C._dynamo import eval_frame
-from torch._functorch.pyfunctorch import temporarily_clear_interpreter_stack
 from torch.autograd import forward_ad
 from torch.utils._device import DeviceContext
 
-from wavelet._utils._torch.interception import is_in_transform, saved_tensor_hooks
+from wavelet._utils._torch.interception import is_in_transform, saved_tensor_hooks, without_transforms
 from wavelet._utils._torch.tensors import outside_all_modes
 
 num_function_modes = torch._C._len_torch_function_stack
@@ -49,7 +48,7 @@ class Ambient(NamedTuple):
         with ExitStack() as stack:
             stack.enter_context(outside_all_modes())
             if is_in_transform():
-                stack.enter_context(temporarily_clear_interpreter_stack())
+                stack.enter_context(without_transforms())
             while hooks := saved_tensor_hooks():
                 _autograd._pop_saved_tensors_default_hooks()
                 stack.callback(_autograd._push_saved_tensors_default_hooks, *hooks)

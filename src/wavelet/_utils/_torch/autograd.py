@@ -101,6 +101,16 @@ def current_backward() -> int:
     return torch._C._current_graph_task_id()
 
 
+def is_reached(node: Any) -> bool:
+    """Return whether the running backward gives a node, which is not a leaf's, its gradient."""
+    return bool(torch._C._will_engine_execute_node(node))
+
+
+def run_after(node: Any, others: list[Any]) -> None:
+    """Let each backward run a node as late as if it had been made just before some others."""
+    node._set_sequence_nr(max(0, min(other._sequence_nr() for other in others) - 1))
+
+
 def keeps_graph() -> bool:
     """Return whether the running backward retains its graph."""
     return bool(torch._C._autograd._get_current_graph_task_keep_graph())

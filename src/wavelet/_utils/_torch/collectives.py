@@ -81,7 +81,7 @@ def _in_place(func: Any, args: Any, *, varies: bool) -> Any:
         max(inputs[0], outputs[0], key=Tensor.numel).clone()
     done: Any = torch.futures.Future()
     done.set_result(None)
-    work = torch._C._distributed_c10d._create_work_from_future(done).boxed()  # type: ignore[attr-defined]
+    work = torch._C._distributed_c10d._create_work_from_future(done).boxed()
     return (None, work, (args[0], work))[len(schema.returns)]
 
 

@@ -7,6 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor, UntypedStorage
 
+from wavelet._utils._torch.addresses import has_known_address
 from wavelet._utils._torch.patches import lend_attribute
 
 
@@ -32,11 +33,12 @@ def lazy_clone(tensor: Tensor) -> Tensor | None:
 
     Torch notices a write when someone asks for a pointer. So memory that NumPy, DLPack, a mapped file or another
     process may already point to is unsuitable. Once it is marked as copy-on-write, no such pointer has been taken.
+    A write moves the tensor, so one whose address the program knows is unsuitable too.
     """
-    if not torch._C._is_cow_tensor(tensor):  # type: ignore[attr-defined]
+    if not torch._C._is_cow_tensor(tensor):
         storage = tensor.untyped_storage()
         is_shared_with_processes = tensor.is_cpu and storage.is_shared()
-        if not storage.resizable() or is_shared_with_processes or num_other_users(tensor):
+        if not storage.resizable() or is_shared_with_processes or num_other_users(tensor) or has_known_address(tensor):
             return None
     try:
         return tensor._lazy_clone()
@@ -58,7 +60,7 @@ def lazy_clones_on_gpu(tensors: Sequence[Tensor]) -> list[Tensor] | None:
 
 def end_sharing(tensor: Tensor) -> None:
     """Give a tensor memory that is its own again. This copies nothing unless a lazy clone still lives."""
-    if torch._C._is_cow_tensor(tensor):  # type: ignore[attr-defined]
+    if torch._C._is_cow_tensor(tensor):
         tensor.data_ptr()
 
 

@@ -5,10 +5,13 @@ from functools import partial
 from typing import Any
 
 import torch
+from torch._functorch import pyfunctorch
 from torch.autograd import Function, forward_ad
 
 without_modes = torch._C.DisableTorchFunction
 outside_transforms = torch._C._DisableFuncTorch
+without_transforms = pyfunctorch.temporarily_clear_interpreter_stack
+"""Unlike inside `outside_transforms`, `is_in_transform` is then false too."""
 is_in_transform = torch._C._are_functorch_transforms_active
 saved_tensor_hooks: Callable[[], Any] = partial(torch._C._autograd._top_saved_tensors_default_hooks, True)
 """Returns the innermost hooks of this thread, or None."""

@@ -23,6 +23,20 @@ def has_forward_hooks(module: nn.Module) -> bool:
     return bool(module._forward_hooks or module._forward_pre_hooks)
 
 
+def forward_hooks_of(module: nn.Module) -> tuple[Any, ...]:
+    """Return the hooks that run before or after the module's forward, including those for all modules."""
+    every = nn.modules.module
+    before_all, after_all = every._global_forward_pre_hooks, every._global_forward_hooks
+    if not (module._forward_hooks or module._forward_pre_hooks or before_all or after_all):
+        return ()
+    return (
+        *before_all.values(),
+        *module._forward_pre_hooks.values(),
+        *after_all.values(),
+        *module._forward_hooks.values(),
+    )
+
+
 def hook_tables(module: nn.Module) -> tuple[dict[int, Any], ...]:
     """Return the dicts that hold the module's forward and backward hooks."""
     return module._forward_pre_hooks, module._forward_hooks, module._backward_pre_hooks, module._backward_hooks

@@ -5,6 +5,7 @@ when the last one is done. No other code assigns to anything in torch.
 """
 
 import threading
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -53,6 +54,12 @@ class Patch:
                 self._num_users -= 1
                 if not self._num_users:
                     self._undo.close()
+
+    def apply_during_life_of(self, owner: object) -> None:
+        """Keep the patch installed until an object is freed."""
+        lease = ExitStack()
+        lease.enter_context(self.applied())
+        weakref.finalize(owner, lease.close).atexit = False
 
 
 class NoticingPatch(Patch):

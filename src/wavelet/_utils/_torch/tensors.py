@@ -60,7 +60,7 @@ def version_of(tensor: Tensor) -> int:
 
 def is_held_by_torch(tensor: Tensor) -> bool:
     """Whether more than its Python object refers to a tensor, as an edge of a graph does to a leaf."""
-    return bool(tensor._use_count() > 1)  # type: ignore[attr-defined]
+    return bool(tensor._use_count() > 1)
 
 
 def base_of(tensor: Tensor) -> Tensor | None:
@@ -86,7 +86,7 @@ def is_only_user_of_storage(tensor: Tensor) -> bool:
 
 def is_held_only_by_python(tensor: Tensor) -> bool:
     """Return whether no native code, such as a graph or a DLPack capsule, refers to this tensor."""
-    return tensor._use_count() == 1  # type: ignore[attr-defined, no-any-return]
+    return tensor._use_count() == 1
 
 
 def has_expanded_weight(operands: Iterable[Any]) -> bool:

@@ -14,7 +14,7 @@ from wavelet.engine.common.validation import check_switch
 from wavelet.engine.optimizers import UpdateSettings
 from wavelet.exchange import Choice
 from wavelet.exchange.choice import check_whole
-from wavelet.tape.forward import Switches
+from wavelet.tape.switches import Switches
 
 if TYPE_CHECKING:
     from wavelet.waves.memory.request import Request

@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, NamedTuple
 
 from wavelet.microbatches.split import Split
-from wavelet.tape.forward import Switches
+from wavelet.tape.switches import Switches
 from wavelet.waves.progress_events import Watcher
 from wavelet.waves.schedules import Schedule
 from wavelet.waves.turns import Turns

@@ -30,7 +30,7 @@ from wavelet.microbatches.rehearsal import RehearsalClock
 from wavelet.microbatches.split import Split, SplitRequest
 from wavelet.microbatches.weighting import disagreement, do_agree
 from wavelet.model.outputs import without_caches
-from wavelet.tape.forward import Switches
+from wavelet.tape.switches import Switches
 from wavelet.waves.executor import without_autocast
 
 TOO_SMALL = "the model and the batch are too small to gain"

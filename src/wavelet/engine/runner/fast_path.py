@@ -11,8 +11,9 @@ from wavelet.engine.common.options import Options
 from wavelet.engine.runner.model import Model
 from wavelet.tape.entry.adoption import Adopter
 from wavelet.tape.entry.scopes import Claim, leave_alone, on_this_thread
-from wavelet.tape.forward import ModelState, Switches
+from wavelet.tape.forward import ModelState
 from wavelet.tape.savings import Savings
+from wavelet.tape.switches import Switches
 
 
 class FastPath:

@@ -28,7 +28,7 @@ from wavelet.microbatches.weighting import weighted
 from wavelet.model.graph import Graph
 from wavelet.model.loss import num_targets
 from wavelet.model.outputs import without_caches
-from wavelet.tape.forward import Switches
+from wavelet.tape.switches import Switches
 from wavelet.waves.executor import Forwarded, Work
 from wavelet.waves.progress_events import Watcher
 from wavelet.waves.turns import Turns

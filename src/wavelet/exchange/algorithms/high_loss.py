@@ -70,6 +70,7 @@ class HighLossSampler(Sampler[int]):
         members = None if ranks is None else dist.get_process_group_ranks(ranks)
         # NCCL cannot reduce CPU tensors.
         gloo = dist.new_group(members, backend="gloo", use_local_synchronization=ranks is not None)
+        assert isinstance(gloo, dist.ProcessGroup)  # only a rank that is no member gets something else
         dist.all_reduce(self._scores, op=dist.ReduceOp.MIN, group=gloo)
         dist.destroy_process_group(gloo)
 

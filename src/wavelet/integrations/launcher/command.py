@@ -14,6 +14,17 @@ from wavelet.integrations.launcher.script import (
     run_script,
 )
 from wavelet.integrations.summary import SUMMARY
+from wavelet.tape.switches import Switches, flag_for
+
+_SWITCHES = {
+    "skip": "Skip the padding. That is the default on a CPU. On a GPU it also brings CUDA graphs.",
+    "fast_dropout": "Draw dropout masks from a faster generator.",
+    "chunk_loss": "Fuse a large output layer with its cross-entropy.",
+    "fast_attention": "Use the kernel for attention.",
+    "fast_products": "Use the kernel for linear layers.",
+    "channels_last": "Give convolutions channels-last activations.",
+    "fast_convolutions": "Use the kernels for convolutional networks.",
+}
 
 
 def launch(arguments: Sequence[str]) -> None:
@@ -28,18 +39,11 @@ def launch(arguments: Sequence[str]) -> None:
         hint = ". Write wavelet run in place of python, and not before it" if target.startswith("python") else ""
         parser.error(f"there is no file {target!r}{hint}")
     try:
-        fast_evaluation = not given.no_fast_evaluation
-        options = options_for(given.budget, fast_evaluation=fast_evaluation, waves=given.waves, skip=given.skip)
+        switches = {name: value for name in vars(Switches()) if (value := getattr(given, name)) is not None}
+        options = options_for(given.budget, fast_evaluation=not given.no_fast_evaluation, waves=given.waves, **switches)
     except ValueError as error:
         parser.error(str(error))
 
-    flags = [] if given.budget is None else [f"--budget={given.budget}"]
-    if given.no_fast_evaluation:
-        flags.append("--no-fast-evaluation")
-    if given.waves:
-        flags.append("--waves")
-    if given.skip:
-        flags.append("--skip")
     if own_module := module_named_like_wavelet(target, is_module=given.is_module):
         budget_note = "" if given.budget is None else " and without the budget"
         print(
@@ -49,7 +53,7 @@ def launch(arguments: Sequence[str]) -> None:
         )
         forget_wavelet()
     else:
-        CommandPatch(options, flags)
+        CommandPatch(options)
     run = run_module if given.is_module else run_script
     try:
         run(target, scripts_arguments)
@@ -66,15 +70,17 @@ def launch(arguments: Sequence[str]) -> None:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         "wavelet run",
-        usage="wavelet run [--skip] [--waves | --budget BUDGET] [--no-fast-evaluation] (SCRIPT | -m MODULE) [ARGS ...]",
+        usage="wavelet run [--waves | --budget BUDGET] [OPTIONS] (SCRIPT | -m MODULE) [ARGS ...]",
         description="Run any training script with Wavelet, without an edit.",
         epilog="On several ranks: torchrun --nproc-per-node 2 -m wavelet run --waves train.py",
         allow_abbrev=False,
     )
-    parser.add_argument("--skip", action="store_true", help="On a GPU, skip the padding and use CUDA graphs.")
     parser.add_argument("--waves", action="store_true", help="Hide half of DDP's all-reduce behind the next forward.")
     parser.add_argument("--budget", help="Limit a Trainer's memory: auto, a ratio such as 1.25x, or 2GiB.")
     parser.add_argument("--no-fast-evaluation", action="store_true", help="Leave evaluation as the script has it.")
+    for name, meaning in _SWITCHES.items():
+        parser.add_argument(flag_for(name, True), action=argparse.BooleanOptionalAction, help=meaning)
+    parser.add_argument("--audit", type=int, metavar="N", help="Compare every Nth forward's results with torch's.")
     parser.add_argument("-m", dest="is_module", action="store_true", help="Run a module, as python -m does.")
     parser.add_argument("script", nargs=argparse.REMAINDER, metavar="SCRIPT", help="It gets all that follows it.")
     return parser

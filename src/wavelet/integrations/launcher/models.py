@@ -13,8 +13,9 @@ from wavelet.integrations.launcher.update import FUSED_ADAM, FUSED_ADAM_ON_GPU
 from wavelet.integrations.summary import SUMMARY
 from wavelet.tape.entry.adoption import Adopter
 from wavelet.tape.entry.scopes import Claim, in_this_process, leave_alone
-from wavelet.tape.forward import ModelState, Switches
+from wavelet.tape.forward import ModelState
 from wavelet.tape.savings import Savings
+from wavelet.tape.switches import Switches
 from wavelet.waves.schedules import Schedule
 from wavelet.waves.schedules.whole import whole_batch
 
@@ -25,14 +26,14 @@ class ScriptModels:
     """The launcher's scope. A call is an evaluation if it has no gradient and its layers are in evaluation mode.
 
     Args:
+        switches: Those of all models. With ``skip=True``, optimizers on a GPU are optimized too.
         fast_evaluation: Whether evaluations are optimized too.
-        on_gpu: Whether models and optimizers on a GPU are optimized too.
         on_training: Called for each forward with a gradient, and for each step of an optimizer.
     """
 
-    def __init__(self, *, fast_evaluation: bool, on_gpu: bool, on_training: Callable[[], None]) -> None:
+    def __init__(self, switches: Switches, *, fast_evaluation: bool, on_training: Callable[[], None]) -> None:
         self._has_fast_evaluation, self._on_training = fast_evaluation, on_training
-        self._on_gpu = on_gpu
+        self._switches = switches
         self._training, self._evaluation = Savings(), Savings()
         self._before_last_step = Savings()
         self._has_stepped = False
@@ -48,10 +49,10 @@ class ScriptModels:
     def optimized(self) -> Iterator[None]:
         """Surround the life of the launcher's patch."""
         SUMMARY.watch(training=self._training, evaluation=self._evaluation)
-        self._adopter = Adopter(Switches(skip=self._on_gpu or None))
+        self._adopter = Adopter(self._switches)
         add_step_listener(self._note_step)
         try:
-            on_gpu = FUSED_ADAM_ON_GPU.applied() if self._on_gpu else nullcontext()
+            on_gpu = FUSED_ADAM_ON_GPU.applied() if self._switches.skip else nullcontext()
             with in_this_process(self._claim), FUSED_ADAM.applied(), on_gpu:
                 yield
         finally:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
@@ -14,6 +14,7 @@ from wavelet.integrations.launcher.strategies import restart_wrappers, strategy_
 from wavelet.integrations.launcher.trainers import training_wrapper
 from wavelet.integrations.launcher.wrapping import FrameworkPatch, Wrapper, warn_of_budget
 from wavelet.integrations.summary import SUMMARY
+from wavelet.tape.switches import Switches, flag_for
 
 if TYPE_CHECKING:
     from wavelet.integrations.launcher.models import ScriptModels
@@ -32,7 +33,7 @@ class ScriptPatch(FrameworkPatch):
         super().__init__([*for_budget, *further_wrappers], options, is_unedited=True)
         self._models: ScriptModels | None = None
         self._changes.enter_context(SUMMARY.counting())
-        self._changes.enter_context(watching_imports({"torch": self._patch_apply}))
+        self._changes.enter_context(watching_imports({"torch": self._patch_early}))
         self._changes.enter_context(before_first_module_call(self._optimize_models))
 
     @property
@@ -40,19 +41,21 @@ class ScriptPatch(FrameworkPatch):
         """How the forwards for the last update ran. It is None before the first."""
         return super().last_schedule or (None if self._models is None else self._models.last_schedule)
 
-    def _patch_apply(self, _torch: ModuleType) -> None:
-        """A model may store a custom function's ``apply`` when it is built, which is before its first call."""
+    def _patch_early(self, _torch: ModuleType) -> None:
+        """Before a model's first call, a script may store a custom function's ``apply`` or a weight's address."""
+        from wavelet._utils._torch.addresses import ADDRESSES
         from wavelet._utils._torch.functions import APPLY
 
         self._changes.enter_context(APPLY.applied())
+        self._changes.enter_context(ADDRESSES.applied())
 
     def _optimize_models(self) -> None:
         from wavelet.integrations.launcher.models import ScriptModels  # these import torch
         from wavelet.integrations.launcher.ranks import following_ranks
 
         fast_evaluation = self.options.get("fast_evaluation", True)
-        on_gpu = self.options.get("skip", False)
-        self._models = ScriptModels(fast_evaluation=fast_evaluation, on_gpu=on_gpu, on_training=self._warn_of_own_loop)
+        switches = Switches.of(**{name: self.options[name] for name in vars(Switches()) if name in self.options})
+        self._models = ScriptModels(switches, fast_evaluation=fast_evaluation, on_training=self._warn_of_own_loop)
         self._changes.enter_context(self._models.optimized())
         self._changes.enter_context(following_ranks(with_waves=self.options.get("waves", False)))
 
@@ -63,14 +66,15 @@ class ScriptPatch(FrameworkPatch):
 
 
 class CommandPatch(ScriptPatch):
-    """The patch of ``wavelet run``. Ranks that Lightning starts get the same ``flags``, which spell the options."""
+    """The patch of ``wavelet run``. Ranks that Lightning starts get the same options."""
 
-    def __init__(self, options: dict[str, Any], flags: Sequence[str]) -> None:
+    def __init__(self, options: dict[str, Any]) -> None:
+        flags = [flag_for(name, value) for name, value in options.items()]
         super().__init__(options, restart_wrappers(["-m", "wavelet", "run", *flags]))
 
 
 def patch(
-    *, budget: str | int | None = None, fast_evaluation: bool = True, waves: bool = False, skip: bool = False
+    *, budget: str | int | None = None, fast_evaluation: bool = True, waves: bool = False, **switches: Any
 ) -> ScriptPatch:
     """Optimize every model that the program calls from now on, as ``wavelet run`` does.
 
@@ -82,16 +86,17 @@ def patch(
             the Trainer of transformers or of Lightning.
         fast_evaluation: Whether evaluation and prediction get skipping and the fast kernels too.
         waves: Whether DDP gets exact waves, so that each forward hides half of the all-reduce before it.
-        skip: Whether models on a GPU are optimized too, as by ``wavelet.optimize(model, skip=True)``.
+        **switches: Those of `wavelet.optimize`, for all models. With ``skip=True``, models on a GPU are optimized too.
 
     Raises:
         ValueError: The budget makes no sense, or is combined with the waves.
+        TypeError: A switch is unknown, or is not a boolean.
     """
     command = CommandPatch.active()
     given = command.options if command else {}
     budget = given.get("budget") if budget is None else budget
     waves = waves or given.get("waves", False)
-    return ScriptPatch(given | options_for(budget, fast_evaluation=fast_evaluation, waves=waves, skip=skip))
+    return ScriptPatch(given | options_for(budget, fast_evaluation=fast_evaluation, waves=waves, **switches))
 
 
 def load_ipython_extension(_shell: object) -> None:
@@ -107,11 +112,12 @@ def unload_ipython_extension(_shell: object) -> None:
         SUMMARY.report()
 
 
-def options_for(budget: str | int | None, *, fast_evaluation: bool, waves: bool, skip: bool) -> dict[str, Any]:
-    """Return a patch's options. A mistyped budget raises a ValueError now, and not after the script has loaded."""
-    options: dict[str, Any] = {} if fast_evaluation else {"fast_evaluation": False}
-    if skip:
-        options["skip"] = True
+def options_for(budget: str | int | None, *, fast_evaluation: bool, waves: bool, **switches: Any) -> dict[str, Any]:
+    """Return a patch's options. A mistyped one raises now, and not after the script has loaded."""
+    Switches.of(**switches)
+    options = {name: value for name, value in switches.items() if value is not None}
+    if not fast_evaluation:
+        options["fast_evaluation"] = False
     if budget is None:
         return {**options, "waves": True} if waves else options
     if waves:

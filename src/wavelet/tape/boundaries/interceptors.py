@@ -1,7 +1,8 @@
-"""Code that takes tensors past ``__torch_function__``: custom autograd functions, TorchScript and DDP's search."""
+"""Code that takes tensors past ``__torch_function__``: custom functions, TorchScript, transforms and DDP's search."""
 
 from collections.abc import Callable
 from functools import partial
+from types import CellType, FunctionType
 from typing import Any
 
 from torch import Tensor
@@ -10,18 +11,20 @@ from torch.utils.checkpoint import CheckpointFunction
 from wavelet._utils._torch.ambient import has_usual_dispatch, is_in_function
 from wavelet._utils._torch.autograd import SelfContainedFunction
 from wavelet._utils._torch.boundaries import tensors_for_ddp, tree_flatten, tree_unflatten
-from wavelet._utils._torch.interception import apply_own
+from wavelet._utils._torch.interception import apply_own, without_transforms
 from wavelet.tape.boundaries.reentrant import checkpoint_reentrant
 from wavelet.tape.entry.mode import inside, without_mode
 from wavelet.tape.forward import here
 from wavelet.tape.lazy.parts import KnownPart, Marked, Packed
 from wavelet.tape.lazy.strides import without_gaps
-from wavelet.tape.lazy.substitute import Substitute, substitutes_in, unwrapped
+from wavelet.tape.lazy.substitute import Substitute, replaced, substitutes_in, unwrapped
 from wavelet.tape.lazy.tensor import LazyTensor
 from wavelet.tape.operators.call import OperatorCall
 from wavelet.tape.operators.dispatch import run_lazily
 from wavelet.tape.operators.rulebook import LIBRARY_RULES, library_name, rule
 from wavelet.tape.rules.layers import begin_packing
+
+_HIGHER_ORDER = "an operator such as torch.cond"
 
 
 def apply_function(apply: Any, function: type, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
@@ -61,12 +64,32 @@ def call_script(script: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> A
         return script(*args, **kwargs)
 
 
-def new_data(value: Any) -> Any:
-    """Return the true tensor for an assignment to ``.data``, as `Interceptors.new_data`."""
+def ordinary(value: Any, cause: str) -> Any:
+    """Return the true tensor of a substitute, and any other value as it is, as `Interceptors.ordinary`."""
     if not isinstance(value, Substitute):
         return value
-    with without_mode():
-        return value.plain("an assignment to .data")
+    with without_mode(), without_transforms():  # the true tensor outlives a transform
+        return value.plain(cause)
+
+
+def call_higher_order(run: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """Run an operator such as ``torch.cond`` on ordinary tensors, as `Interceptors.higher_order`."""
+    with inside(None, is_idle=True):
+        args, kwargs = unwrapped(args, kwargs, _HIGHER_ORDER)
+        return run(tuple(_with_ordinary_closure(arg) if type(arg) is FunctionType else arg for arg in args), kwargs)
+
+
+def _with_ordinary_closure(branch: FunctionType) -> FunctionType:
+    """Return a copy of a function that has the true tensors of the substitutes that it closes over."""
+    cells = tuple(map(_with_ordinary_content, branch.__closure__ or ()))
+    return FunctionType(branch.__code__, branch.__globals__, None, branch.__defaults__, cells, branch.__kwdefaults__)
+
+
+def _with_ordinary_content(cell: CellType) -> CellType:
+    is_empty = cell == CellType()
+    if is_empty or not substitutes_in((cell.cell_contents,)):
+        return cell
+    return CellType(replaced(cell.cell_contents, partial(ordinary, cause=_HIGHER_ORDER)))
 
 
 def pass_through_ddp(finish: Callable[[Any], Any], output: Any) -> Any:

@@ -8,9 +8,10 @@ from wavelet._utils._torch.interception import without_modes
 from wavelet.devices.allocator import MemoryReuse, install_from_environment
 from wavelet.model.compiling import has_compiled_parts
 from wavelet.tape.entry.scopes import Claim
-from wavelet.tape.forward import ModelState, Switches
+from wavelet.tape.forward import ModelState
 from wavelet.tape.optimize import keep_patched, new_state
 from wavelet.tape.savings import Savings
+from wavelet.tape.switches import Switches
 
 _COMPILED = "the model is compiled"
 

@@ -2,9 +2,11 @@
 
 import ctypes
 import mmap
+import os
 import re
 import sys
 from collections import Counter
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
@@ -12,18 +14,23 @@ import numpy
 import torch
 from torch import Tensor, nn
 
+from wavelet._utils._torch.addresses import has_known_address
 from wavelet._utils._torch.copy_on_write import address_of, num_other_users
 
 _PAGE_MAP = Path("/proc/self/pagemap")
 _ENTRY, _IS_FILE_PAGE = numpy.dtype(numpy.uint64), 1 << 61
 """The format of that file, which has an entry for each page. A write to a private mapping clears that bit."""
+_CHECKPOINT_START = re.compile(rb"PK\x03\x04|.{4}\0{4}\{", re.DOTALL)
+"""How the files of ``torch.save`` and of safetensors begin. A NumPy array may own the mapping of any other file."""
+_START_BYTES = 9
+"""The most that this pattern reads."""
 
 
 def move_out_of_mapped_files(model: nn.Module) -> None:
     """Give the weights that the tape may hold memory of torch's own.
 
-    Only a weight in a private mapping of a file is moved, and only if no other tensor has the same memory. An embedding
-    table stays unless it is tied to another layer, since a lookup never goes on the tape.
+    Only a weight in a private mapping of a checkpoint is moved, and only if neither another tensor nor the program
+    knows its memory. An embedding table stays unless it is tied to another layer: no lookup goes on the tape.
     """
     foreign = [
         weight
@@ -37,12 +44,12 @@ def move_out_of_mapped_files(model: nn.Module) -> None:
         return
     layers = (module for module in model.modules() if not isinstance(module, nn.Embedding))
     operands = {id(weight) for layer in layers for weight in layer.parameters(recurse=False)}
-    spans = _privately_mapped_files()
     num_at_address = Counter(map(address_of, foreign))
+    spans = _privately_mapped_checkpoints(num_at_address)
     for weight in foreign:
         address = address_of(weight)
         is_in_file = any(start <= address < end for start, end in spans)
-        is_shared = num_at_address[address] > 1 or num_other_users(weight)
+        is_shared = num_at_address[address] > 1 or num_other_users(weight) or has_known_address(weight)
         if id(weight) in operands and is_in_file and not is_shared:
             mapped = weight.data
             with torch.inference_mode(weight.is_inference()):  # a script's first call may be an evaluation
@@ -68,7 +75,18 @@ def _release_pages(mapped: Tensor) -> None:
             ctypes.CDLL(None).madvise(address, length, mmap.MADV_DONTNEED)
 
 
-def _privately_mapped_files() -> list[tuple[int, int]]:
-    """Return their ranges of addresses. psutil would also have Linux count every page, which takes 20 times as long."""
-    mappings = re.findall(rb"^(\w+)-(\w+) ...p \S+ \S+ \d+ +/", Path("/proc/self/maps").read_bytes(), re.MULTILINE)
-    return [(int(start, 16), int(end, 16)) for start, end in mappings]
+def _privately_mapped_checkpoints(addresses: Collection[int]) -> list[tuple[int, int]]:
+    """Return the ranges of those that hold an address. psutil would count every page, which takes 20 times as long."""
+    mappings = re.findall(rb"^(\w+)-(\w+) ...p \S+ \S+ \d+ +(/.*)", Path("/proc/self/maps").read_bytes(), re.MULTILINE)
+    spans = [(int(start, 16), int(end, 16), path) for start, end, path in mappings]
+    return [
+        (start, end)
+        for start, end, path in spans
+        if any(start <= address < end for address in addresses) and _is_checkpoint(Path(os.fsdecode(path)))
+    ]
+
+
+def _is_checkpoint(path: Path) -> bool:
+    with suppress(OSError), path.open("rb") as file:  # it may have been deleted
+        return _CHECKPOINT_START.match(file.read(_START_BYTES)) is not None
+    return False

@@ -13,8 +13,10 @@ from torch.nn import functional as F
 
 from wavelet._utils._torch.ambient import dynamo_callback, has_usual_dispatch, never_compiled, num_function_modes
 from wavelet._utils._torch.interception import saved_tensor_hooks
-from wavelet._utils._torch.modules import child_table, has_any_hooks, is_cache, parameter_table
+from wavelet._utils._torch.modules import child_table, forward_hooks_of, has_any_hooks, is_cache, parameter_table
+from wavelet._utils._torch.replacements import replaced_operator
 from wavelet.batch import cost
+from wavelet.tape.boundaries import types_in_hooks
 from wavelet.tape.entry.mode import inside, without_mode
 from wavelet.tape.entry.scopes import Claim, scope_of
 from wavelet.tape.forward import ForwardPass, ModelState, here
@@ -73,6 +75,8 @@ def intercepting(original: _Call) -> _Call:
     def call_module(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
         if torch.compiler.is_compiling() or here.is_idle or dynamo_callback():
             return original(module, *args, **kwargs)
+        for hook in forward_hooks_of(module):
+            types_in_hooks.watch(hook)
         if here.forward is not None and (num_function_modes() or here.forward.is_passive):
             return _call_inside(original, module, args, kwargs)
         mark = module.__dict__.get(MARK)
@@ -140,6 +144,8 @@ def _obstacle(module: nn.Module, model: ModelState, large: list[Tensor], *, has_
         return _NOT_ASKED if model.switches.skip is None and large[0].is_cuda else _NOT_ON_CPU
     if has_cache and not module.training:
         return _GENERATES
+    if name := replaced_operator():
+        return f"the program has replaced {name}"
     return "" if has_usual_dispatch() else _OBSERVED
 
 

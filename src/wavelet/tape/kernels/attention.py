@@ -22,9 +22,9 @@ from wavelet.devices.attention.function import Arguments, RangedAttention, Setti
 from wavelet.devices.attention.native import native_attention
 from wavelet.devices.attention.portable import PortableAttention
 from wavelet.devices.attention.problem import Dropout, Ranges
-from wavelet.devices.dropout import Mask
 from wavelet.tape.auditing import audit
 from wavelet.tape.forward import ForwardPass, handles
+from wavelet.tape.kernels.repeated_masks import draw_attention_mask
 from wavelet.tape.lazy.parts import with_dims
 from wavelet.tape.lazy.tokens import RealTokens
 from wavelet.tape.recording.held import HeldTensor, hold_shared
@@ -106,7 +106,8 @@ class AttentionPlan:
         """Return the kernel's settings, for which the seed of the dropout is drawn."""
         given = self.arguments
         scale = given.query.size(3) ** -0.5 if given.scale is None else given.scale
-        dropout = Dropout(*Mask.draw(given.dropout_p)) if given.dropout_p else Dropout()
+        scores_shape = given.query.size(0), given.query.size(1), given.query.size(2), given.key.size(2)
+        dropout = draw_attention_mask(self._forward, given.dropout_p, scores_shape) if given.dropout_p else Dropout()
         return Settings(native_attention() or PortableAttention(), ranges, scale, dropout)
 
     def run(self, heads: Sequence[Tensor], settings: Settings) -> Tensor:

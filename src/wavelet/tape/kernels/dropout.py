@@ -6,12 +6,12 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from wavelet._utils._torch.tensors import is_plain_memory
-from wavelet.devices.dropout import Mask
 from wavelet.tape.forward import ForwardPass, handles, here
+from wavelet.tape.kernels.repeated_masks import draw_mask
 
 
 def takes_dropout(values: Tensor) -> bool:
-    """Whether values like these get the fast dropout here. Outside a forward, an ordinary tensor could not get it."""
+    """Whether values like these get the fast dropout here. Outside a forward, torch's dropout runs."""
     forward = here.forward
     is_on = forward is not None and forward.switches.fast_dropout
     return is_on and is_plain_memory(values) and values.is_floating_point()
@@ -23,5 +23,5 @@ def _dropout(forward: ForwardPass, _: Any, args: tuple[Any, ...], kwargs: dict[s
     if not kwargs["training"] or not isinstance(rate, (int, float)) or not 0 < rate < 1 or not takes_dropout(values):
         return None
     forward.savings.kernels["fast dropout"] += 1
-    mask = Mask.draw(rate)
+    mask = draw_mask(forward, rate, values.shape)
     return values.mul_(mask.kept(values.shape)).mul_(mask.gain) if kwargs["inplace"] else mask.apply(values)

@@ -23,9 +23,10 @@ from wavelet.devices.attention.packed import (
 )
 from wavelet.devices.attention.texts import KeyBounds, Texts
 from wavelet.devices.graphs import RandomPosition
-from wavelet.tape.forward import ForwardPass, Switches, handles
+from wavelet.tape.forward import ForwardPass, handles
 from wavelet.tape.lazy.tokens import RealTokens
 from wavelet.tape.recording.held import TensorMemo
+from wavelet.tape.switches import Switches
 
 
 def is_self_attention(given: Arguments) -> bool:

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from wavelet._utils._torch.ambient import Ambient
 from wavelet._utils._torch.interception import saved_tensor_hooks
-from wavelet.tape.recording.held import HeldTensor, refuse_gradient_after_unseen_write
+from wavelet.tape.recording.held import HeldTensor, LateOperands
 
 LOCK = threading.RLock()
 """Held while late work runs, so that threads which read the same tensor compute it once."""
@@ -181,9 +181,9 @@ def _run(compute: Compute, wanted: Tensor | None, operands: list[Any]) -> Tensor
 
 
 def _run_late(step: WaitingStep, wanted: Tensor | None) -> Tensor:
+    late = LateOperands()
     with step.ambient.restored():
-        operands = [item.get() if type(item) is HeldTensor else _rows_of(item, wanted) for item in step.operands]
+        operands = [late.get(item) if type(item) is HeldTensor else _rows_of(item, wanted) for item in step.operands]
         values = _run(step.compute, wanted, operands)
-    held = [item for item in step.operands if type(item) is HeldTensor]
-    refuse_gradient_after_unseen_write([values], held, is_linear=getattr(step.role, "transposes", False))
+    late.update_before_backward([values])
     return values

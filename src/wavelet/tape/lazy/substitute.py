@@ -29,6 +29,11 @@ class Substitute(Tensor):
     _refuses_gradient = False
     __setattr__ = object.__setattr__  # the patched one is slower, and ``__torch_function__`` sees an assignment here
 
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        """Code that tests this takes the plain loop's branch. ``type`` and ``isinstance`` still find the subclass."""
+        return Tensor
+
     def plain(self, cause: Any) -> Tensor:
         """Return the ordinary tensor with torch's values, strides, aliases and gradient. It is the same each time.
 

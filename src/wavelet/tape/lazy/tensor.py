@@ -39,6 +39,7 @@ class LazyTensor(Substitute):
         block: The checkpointed block in which it was made, or None.
         settled_version: The true value's count of writes when it was first handed out.
         retained: The gradients of its pieces, if ``retain_grad`` was called.
+        is_joined: Whether the true value gets the gradients of its pieces too.
     """
 
     part: KnownPart
@@ -49,6 +50,7 @@ class LazyTensor(Substitute):
     block: Any = None
     settled_version: int | None = None
     retained: list[Tensor] | None = None
+    is_joined = False
 
     @classmethod
     def of(cls, part: KnownPart, tape: Tape, cell: Cell | None = None) -> LazyTensor:

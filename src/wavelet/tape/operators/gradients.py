@@ -11,13 +11,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from wavelet._utils._torch.autograd import current_backward
 from wavelet._utils._torch.tensors import version_of
 from wavelet.tape.errors import LazyTensorError
 from wavelet.tape.lazy.parts import KnownPart, Packed
 from wavelet.tape.lazy.rows import RowPiece
 from wavelet.tape.lazy.substitute import replaced
 from wavelet.tape.lazy.tensor import LazyTensor
+from wavelet.tape.operators.shares import hook_pieces, join_shares
 
 _Source = tuple[Tensor, Callable[[Tensor], Tensor]]
 """A tensor that gets a share of a lazy tensor's gradient, and the function that gives that share the right shape."""
@@ -86,9 +86,10 @@ def _backward(func: Any, tensors: Any, *, inputs: Any = None, **options: Any) ->
 
 
 def _retain_grad(func: Any, tensor: LazyTensor) -> None:
+    pieces = _joined_pieces(tensor, func)
     tensor.plain(func).retain_grad()
     if tensor.retained is None:
-        pieces, geometry = _pieces(tensor, func), tensor.part.without_values()
+        geometry = tensor.part.without_values()
         tensor.retained = []
         for wanted, values in pieces:
             values.register_hook(partial(_retain, tensor.retained, geometry, wanted))
@@ -119,26 +120,20 @@ def _register_hook(func: Any, tensor: LazyTensor, hook: Callable[[Tensor], Tenso
     if _is_fabrics_check(hook) and tensor.cell.value is None and type(tensor.part) is Packed:
         (is_needed,) = hook.args  # type: ignore[attr-defined]
         return (tensor.part.rows.get() if is_needed else torch.empty(0, requires_grad=True)).register_hook(hook)
-    pieces = _pieces(tensor, func)
-    if not pieces:
-        return tensor.plain(func).register_hook(hook)
-    once = _OncePerBackward(hook)
-    handle = tensor.plain(func).register_hook(once)
-    hooks, geometry = handle.hooks_dict_ref(), tensor.part.without_values()
-
-    def on_piece(wanted: Tensor | None, gradient: Tensor | None) -> Tensor | None:
-        if gradient is None or handle.id not in hooks:
-            return None
-        changed = once(dense := geometry.spread(wanted, gradient).clone())
-        changed = dense if changed is None else changed  # a hook may also write to its argument
-        share = geometry.gathered(wanted, changed)
-        if not torch.equal(geometry.spread(wanted, share).nan_to_num(), changed.nan_to_num()):
-            raise LazyTensorError("a hook that was added after its tensor was used gives the padding a gradient")
-        return share
-
-    for wanted, values in pieces:
-        values.register_hook(partial(on_piece, wanted))
+    pieces, value = _joined_pieces(tensor, func), tensor.plain(func)
+    handle = value.register_hook(hook)
+    if pieces:
+        hook_pieces(handle, value, pieces, tensor.part.without_values())
     return handle
+
+
+def _joined_pieces(tensor: LazyTensor, cause: Any) -> list[RowPiece]:
+    """As `_pieces`. From now on the true tensor gets their shares too, in each backward that reaches it."""
+    pieces = _pieces(tensor, cause)
+    if pieces and not tensor.is_joined:
+        tensor.is_joined = True
+        join_shares(tensor.plain(cause), pieces, tensor.part.without_values())
+    return pieces
 
 
 def _is_fabrics_check(hook: Any) -> bool:
@@ -146,20 +141,6 @@ def _is_fabrics_check(hook: Any) -> bool:
     function = hook.func if type(hook) is partial else None
     is_fabrics = getattr(function, "__module__", None) in ("lightning.fabric.wrappers", "lightning_fabric.wrappers")
     return is_fabrics and getattr(function, "__name__", None) == "_backward_hook" and len(hook.args) == 1
-
-
-class _OncePerBackward:
-    """Calls a hook, which must see the whole gradient and not one of several shares."""
-
-    def __init__(self, hook: Callable[[Tensor], Tensor | None]) -> None:
-        self._hook = hook
-        self._last_backward: int | None = None
-
-    def __call__(self, gradient: Tensor) -> Tensor | None:
-        if self._last_backward == current_backward():
-            raise LazyTensorError("a hook was added to a tensor whose real tokens and whose padding were used apart")
-        self._last_backward = current_backward()
-        return self._hook(gradient)
 
 
 def _get_node(func: Any, tensor: LazyTensor) -> Any:

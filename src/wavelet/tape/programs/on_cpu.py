@@ -19,6 +19,7 @@ from wavelet.tape.forward import ForwardPass
 from wavelet.tape.hints.learning import layer_of
 from wavelet.tape.kernels.attention import AttentionPlan
 from wavelet.tape.kernels.products import multiply_rows
+from wavelet.tape.kernels.repeated_masks import draw_mask
 from wavelet.tape.lazy.tensor import LazyTensor
 from wavelet.tape.lazy.tokens import RealTokens
 from wavelet.tape.operators.call import OperatorCall
@@ -126,10 +127,11 @@ class CpuKernels:
 
     def drop(self, sample: Tensor, rate: float) -> Tensor:
         """Drop the entries that the dense tensor would lose."""
-        mask = Mask.draw(rate)
+        shape = (*self._grid, *sample.shape[2:])
+        mask = draw_mask(self._forward, rate, shape)
         self._forward.savings.kernels["fast dropout"] += 1
         self.replays.append(partial(_drop_again, mask))
-        kept = self._tokens.pack(mask.kept((*self._grid, *sample.shape[2:])), (0, 1), self._grid)
+        kept = self._tokens.pack(mask.kept(shape), (0, 1), self._grid)
         return (sample * kept).mul_(mask.gain)
 
 

@@ -15,7 +15,7 @@ from torch.nn import functional as F
 
 from wavelet._utils._torch.dynamo import example_of, expression_of
 from wavelet.tape.entry.mode import inside
-from wavelet.tape.forward import ForwardPass, ModelState, Switches
+from wavelet.tape.forward import ForwardPass, ModelState
 from wavelet.tape.lazy.parts import Packed
 from wavelet.tape.lazy.rows import LazyRows
 from wavelet.tape.lazy.strides import CONTIGUOUS
@@ -28,6 +28,7 @@ from wavelet.tape.recording.tape import Tape, as_results
 from wavelet.tape.rules.indexing import for_each_dim, is_basic
 from wavelet.tape.rules.operands import packed_part
 from wavelet.tape.savings import Savings, name_of
+from wavelet.tape.switches import Switches
 
 LENGTHS = 7, 2, 5
 """The texts of the proof's batch. Its sizes are primes, which no reshaping can confuse."""

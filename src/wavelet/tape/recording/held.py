@@ -1,6 +1,6 @@
 """Keeps an ordinary operand as it is now, for an operator that may run later."""
 
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Sequence
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -49,14 +49,19 @@ class HeldTensor:
             raise LazyTensorError("a quantized weight was changed before the padding of its layer was read")
         return self.copy
 
-    def was_written_unseen(self, *, is_saved_as_view: bool) -> bool:
-        """Whether the values have changed without autograd's knowledge, so that torch's backward reads the new ones.
-
-        A view keeps the old values if other memory was assigned to ``.data``.
-        """
-        if is_saved_as_view and self.copy is not None and storage_id_of(self.tensor) != self._storage_id:
-            return False
+    def was_written_unseen(self) -> bool:
+        """Whether the values have changed without autograd's knowledge, so that torch's backward reads the new ones."""
         return version_of(self.tensor) == self._version and not self._has_values()
+
+    def repeat_unseen_write(self, stand_in: Tensor) -> None:
+        """Give a copy the operand's present values, in the way in which it got them: written, or assigned.
+
+        A saved view of the copy then shows what one of the operand would: the written values, but not assigned ones.
+        """
+        if storage_id_of(self.tensor) == self._storage_id and self.tensor.shape == stand_in.shape:
+            stand_in.data.copy_(self.tensor.data)
+        else:
+            stand_in.data = self.tensor.data
 
     def _has_values(self) -> bool:
         tensor, copy = self.tensor, self.copy
@@ -71,6 +76,34 @@ class HeldTensor:
         if 0 in copy.stride():
             tensor, copy = distinct_part(tensor), distinct_part(copy)
         return have_same_bits(tensor, copy)
+
+
+class LateOperands:
+    """The ordinary operands of an operator that runs late.
+
+    It computes with their old values. After a write through ``.data`` or NumPy, its backward must read the new ones.
+    """
+
+    def __init__(self) -> None:
+        self._stand_ins: list[tuple[HeldTensor, Tensor]] = []
+
+    def get(self, held: HeldTensor) -> Tensor:
+        """Return an operand as it was."""
+        operand = held.get()
+        if operand is not held.tensor and torch.is_grad_enabled() and held.was_written_unseen():
+            operand = operand.clone()  # other operators share the held copy
+            self._stand_ins.append((held, operand))
+        return operand
+
+    def update_before_backward(self, results: Sequence[Any]) -> None:
+        """Repeat those writes whenever one of the operator's results gets its gradient."""
+        for result in results if self._stand_ins else ():
+            if isinstance(result, Tensor) and result.requires_grad:
+                result.register_hook(self._repeat_writes)
+
+    def _repeat_writes(self, _gradient: Tensor) -> None:
+        for held, stand_in in self._stand_ins:
+            held.repeat_unseen_write(stand_in)
 
 
 class TensorMemo:
@@ -119,21 +152,6 @@ def distinct_part(tensor: Tensor) -> Tensor:
     if 0 not in strides:
         return tensor
     return tensor[tuple(slice(1) if stride == 0 else slice(None) for stride in strides)]
-
-
-def refuse_gradient_after_unseen_write(results: Any, operands: list[HeldTensor], *, is_linear: bool) -> None:
-    """Make the backward of a late operator raise, if torch's would read other values than the forward has.
-
-    ``F.linear`` saves a view of its weight, where other operators save the tensor itself.
-    """
-    differentiable = [result for result in results if isinstance(result, Tensor) and result.requires_grad]
-    if differentiable and any(operand.was_written_unseen(is_saved_as_view=is_linear) for operand in operands):
-        for result in differentiable:
-            result.register_hook(_refuse_gradient)
-
-
-def _refuse_gradient(_: Tensor) -> None:
-    raise LazyTensorError("an operand was written through .data or NumPy between the forward and its backward")
 
 
 def _suits_grad_mode(held: HeldTensor) -> bool:

@@ -9,14 +9,13 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from torch import Tensor
-from torch.nn import functional as F
 
 from wavelet._utils._torch.ambient import Ambient, never_compiled
 from wavelet.tape.forward import ForwardPass
 from wavelet.tape.lazy.parts import KnownPart
 from wavelet.tape.lazy.rows import LOCK
 from wavelet.tape.operators.arguments import map_arguments
-from wavelet.tape.recording.held import SMALL, HeldTensor, hold_shared, refuse_gradient_after_unseen_write
+from wavelet.tape.recording.held import SMALL, HeldTensor, LateOperands, hold_shared
 from wavelet.tape.recording.layer_count import LayerCount
 from wavelet.tape.savings import ReplayCause
 
@@ -150,21 +149,16 @@ def as_results(result: Any) -> Sequence[Any]:
 
 
 def _run(entry: TapeEntry) -> None:
-    changed: list[HeldTensor] = []
+    operands = LateOperands()
 
     def thaw(item: Cell | HeldTensor) -> Tensor | None:
-        if isinstance(item, Cell):
-            return item.value
-        tensor = item.get()
-        if tensor is not item.tensor:
-            changed.append(item)
-        return tensor
+        return item.value if isinstance(item, Cell) else operands.get(item)
 
     with entry.ambient.restored():
         args, kwargs = map_arguments((entry.args, entry.kwargs), thaw, RECORDED)
         result = entry.func(*args, **kwargs)
         results = as_results(args[0] if result is None else result)  # ``__setitem__`` returns nothing
-        refuse_gradient_after_unseen_write(results, changed, is_linear=entry.func is F.linear)
+        operands.update_before_backward(results)
         for cell, value in zip(entry.results, results, strict=True):
             if cell is not None:
                 cell.fill(value)

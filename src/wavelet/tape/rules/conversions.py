@@ -10,6 +10,7 @@ from torch.nn import functional as F
 
 from wavelet.devices.dropout import Mask
 from wavelet.tape.kernels.dropout import takes_dropout
+from wavelet.tape.kernels.repeated_masks import draw_mask
 from wavelet.tape.lazy.parts import KnownPart, Marked, Packed
 from wavelet.tape.lazy.rows import LazyRows
 from wavelet.tape.lazy.strides import CONTIGUOUS, Strides, laid_out, without_gaps
@@ -149,7 +150,7 @@ def dropout(call: OperatorCall, input: LazyTensor, *, p: float, training: bool, 
         return input
     strides = without_gaps(part.shape, part.strides)
     if takes_dropout(part.like):
-        mask = Mask.draw(p)
+        mask = draw_mask(call.forward, p, part.shape)
         call.forward.savings.kernels["fast dropout"] += 1
         call.replay_as(mask.apply, input)
         if isinstance(part, Packed):

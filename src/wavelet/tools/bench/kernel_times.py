@@ -98,7 +98,7 @@ def _attention() -> Iterator[_Pair]:
     yield _Pair(
         "attention with dropout",
         "fast_attention",
-        lambda: _differentiate(RangedAttention.apply(*inputs, None, settings), *inputs),  # type: ignore[no-untyped-call]
+        lambda: _differentiate(RangedAttention.apply(*inputs, None, settings), *inputs),
         lambda: _differentiate(F.scaled_dot_product_attention(query, key, value, dropout_p=_DROPOUT), *inputs),
     )
 

@@ -14,7 +14,7 @@ from wavelet.engine.runner.budget.recompute import recomputable
 from wavelet.engine.runner.context import BatchContext
 from wavelet.engine.runner.gradient import is_direct
 from wavelet.microbatches.split import Split
-from wavelet.tape.forward import Switches
+from wavelet.tape.switches import Switches
 from wavelet.waves.memory.footprint import Footprint
 
 _ROOM_FOR_OVERLAP = 1.7

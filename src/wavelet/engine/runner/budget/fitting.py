@@ -23,7 +23,7 @@ from torch import nn
 from wavelet.batch.shapes import shapes_in
 from wavelet.engine.runner.budget.meter import MeasuredStep, Meter, may_be_due_to_samples
 from wavelet.microbatches.split import Split
-from wavelet.tape.forward import Switches
+from wavelet.tape.switches import Switches
 from wavelet.waves.memory.footprint import Footprint
 from wavelet.waves.memory.recorders import BlockBytes
 from wavelet.waves.memory.sizing import GROWTH, Search, cut_evenly, num_fitting

@@ -29,7 +29,7 @@ from wavelet.engine.runner.inside.modules import InsideModules
 from wavelet.engine.runner.model import Model
 from wavelet.microbatches.rehearsal import RehearsalClock
 from wavelet.microbatches.split import SplitRequest
-from wavelet.tape.forward import Switches
+from wavelet.tape.switches import Switches
 from wavelet.waves.executor import Executor
 from wavelet.waves.memory.footprint import Footprint, elements, peak_of, single_block
 from wavelet.waves.memory.recorders import BlockBytes, BlockSeconds

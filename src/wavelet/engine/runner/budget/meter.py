@@ -32,8 +32,8 @@ from wavelet.engine.runner.loss import run_loss
 from wavelet.engine.runner.model import Model
 from wavelet.microbatches.rehearsal import CallsOtherDdp, DroppedActivations, Rehearsal, RehearsalClock
 from wavelet.model.graph import Graph
-from wavelet.tape.forward import Switches
 from wavelet.tape.savings import Savings
+from wavelet.tape.switches import Switches
 from wavelet.waves.backward import Accumulation, Backward
 from wavelet.waves.executor import use_threads, without_autocast
 from wavelet.waves.memory.blocks import CallRecorder, find_blocks, order_blocks

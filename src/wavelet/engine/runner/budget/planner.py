@@ -49,7 +49,7 @@ from wavelet.microbatches.independence import NUM_SAMPLES
 from wavelet.microbatches.rehearsal import CallsOtherDdp
 from wavelet.microbatches.split import Split, SplitRequest
 from wavelet.model.snapshot import Snapshot
-from wavelet.tape.forward import Switches
+from wavelet.tape.switches import Switches
 from wavelet.waves.memory.footprint import Footprint, elements
 from wavelet.waves.memory.gates import NewPath
 from wavelet.waves.memory.plan import BudgetError

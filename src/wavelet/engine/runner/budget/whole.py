@@ -19,7 +19,7 @@ from wavelet.batch.shapes import fits, shapes_in
 from wavelet.engine.runner.budget.meter import MeasuredStep, Meter, may_be_due_to_samples
 from wavelet.engine.runner.inside.history import ModuleHistory
 from wavelet.engine.runner.inside.modules import InsideModules
-from wavelet.tape.forward import Switches
+from wavelet.tape.switches import Switches
 from wavelet.waves.memory.footprint import Footprint, peak_of, single_block
 from wavelet.waves.memory.recorders import BlockBytes
 from wavelet.waves.memory.sizing import Search

@@ -221,7 +221,7 @@ class InsideModules:
         if indexes:
             backward = partial(self._second_pass, name, len(self.ran), first.passes, indexes)
             inputs = (*call.tensors.values(), *first.passes.trained.values())
-            outputs = Recomputed.apply(backward, [leaves[index] for index in indexes], *inputs)  # type: ignore[no-untyped-call]
+            outputs = Recomputed.apply(backward, [leaves[index] for index in indexes], *inputs)
             for index, output in zip(indexes, outputs, strict=True):
                 leaves[index] = output
         for index in first.assembly.aliased:
