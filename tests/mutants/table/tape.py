@@ -118,7 +118,7 @@ MUTANTS = [
         "lazy/substitute",
         "raise LazyTensorError(cause, cls.switch)",
         "pass",
-        "test_boundaries.py::test_a_transform_of_an_output_that_would_lose_its_gradient_is_refused",
+        "test_boundaries.py::test_other_code_that_would_lose_the_gradient_of_an_output_is_refused",
     ),
     mutant(
         "unseen-function",
@@ -126,5 +126,41 @@ MUTANTS = [
         "is_in_function() and is_held_by_torch(self)",
         "False",
         "test_boundaries.py::test_an_unseen_function_is_refused_before_a_partial_backward_can_lose_its_gradient",
+    ),
+    mutant(
+        "repeated-mask",
+        "kernels/repeated_masks",
+        "draw_seed()  # so that the next mask is found too",
+        "pass",
+        "kernels/test_dropout.py::test_dropout_that_is_repeated_outside_a_forward_gets_the_forwards_masks[backward]",
+    ),
+    mutant(
+        "type-in-hook",
+        "entry/modules",
+        "types_in_hooks.watch(hook)",
+        "pass",
+        "test_boundaries.py::test_a_hook_that_tests_a_type_takes_the_plain_loops_branch_without_a_replay[helper]",
+    ),
+    mutant(
+        "replaced-operator",
+        "entry/modules",
+        "name := replaced_operator()",
+        "name := None",
+        "test_boundaries.py::test_an_operator_that_the_program_has_replaced_runs_once[Tensor-tanh]",
+    ),
+    mutant(
+        "order-of-shares",
+        "operators/shares",
+        "run_after(node, [values.grad_fn for _, values in pieces])",
+        "pass",
+        "test_gradients.py::test_a_late_hook_sees_the_whole_gradient_once[both graphs]",
+    ),
+    Mutant(
+        "tape-known-address",
+        "_utils/_torch/copy_on_write.py",
+        " or has_known_address(tensor)",
+        "",
+        "tests/tape/test_tape.py::"
+        "test_a_weight_whose_address_was_taken_stays_there_while_outputs_outlive_its_updates[weight]",
     ),
 ]

@@ -53,9 +53,9 @@ def join_shares(value: Tensor, pieces: Sequence[RowPiece], geometry: KnownPart) 
         return torch.zeros_like(gradient)
 
     run_after(node, [values.grad_fn for _, values in pieces])
-    value.register_hook(shares.added_to)  # type: ignore[no-untyped-call]
+    value.register_hook(shares.added_to)
     for wanted, values in pieces:
-        values.register_hook(partial(move_share, wanted))  # type: ignore[no-untyped-call]
+        values.register_hook(partial(move_share, wanted))
 
 
 def hook_pieces(handle: RemovableHandle, value: Tensor, pieces: Sequence[RowPiece], geometry: KnownPart) -> None:
@@ -73,7 +73,7 @@ def hook_pieces(handle: RemovableHandle, value: Tensor, pieces: Sequence[RowPiec
 
     for place, (wanted, values) in enumerate(pieces):
         earlier_nodes = [piece.values.grad_fn for piece in pieces[:place]]
-        values.register_hook(partial(on_share, wanted, earlier_nodes))  # type: ignore[no-untyped-call]
+        values.register_hook(partial(on_share, wanted, earlier_nodes))
 
 
 def _last_share(
