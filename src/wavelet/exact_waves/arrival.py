@@ -3,6 +3,8 @@
 A *withheld* tensor has a subclass and no memory. Any use of its elements first finishes its bucket. Waiting needs no
 action from another rank, so the ranks may use their tensors at different points without a deadlock. No decision depends
 on which transfers have ended, so the results do not depend on timing.
+
+If a bucket never arrives, its weights and their state are released without the update, so that they can be saved.
 """
 
 import threading
@@ -64,7 +66,7 @@ def gradient_behind(tensor: object) -> ArrivingGradient | None:
 
 
 class Arrival:
-    """The all-gather of one bucket.
+    """The all-gather of one bucket, which holds whole layers.
 
     Args:
         wait: Returns when the bucket is complete.
@@ -74,6 +76,7 @@ class Arrival:
 
     Attributes:
         failure: The error that has kept the deferred work from being done, or None.
+        behind: The ids of the tensors that lack their update because of that error.
     """
 
     def __init__(
@@ -81,6 +84,7 @@ class Arrival:
     ) -> None:
         self.nbytes = nbytes
         self.failure: Exception | None = None
+        self.behind: set[int] = set()
         self._on_end, self._is_borrowed = on_end, is_borrowed
         self._work: list[Callable[[], object]] = [wait]
         self._withheld: list[Tensor] = []
@@ -106,26 +110,32 @@ class Arrival:
     def finish(self) -> None:
         """Wait for the bucket, do the deferred work, and give the tensors their values.
 
-        Raises:
-            ExchangeError: Another rank has died. The tensors then stay withheld, since others may have their update.
+        If another rank has died, this sets ``failure``, and only the gradients stay withheld.
         """
         with undisturbed():
-            if self.failure is not None:
-                raise ExchangeError(
-                    f"some layers lack the last update, so load a checkpoint into a new model: {self.failure}"
-                ) from self.failure
-            if not self._work:
+            if self.failure is not None or not self._work:
                 return
             work, self._work = self._work, []
             try:
                 while work:
                     work.pop(0)()
             except Exception as error:
-                self.failure = error
+                self._give_up(error)
+                if not isinstance(error, ExchangeError):
+                    raise
+            else:
+                self._release()
                 self._on_end(self)
-                raise
-            self._release()
-            self._on_end(self)
+
+    def _give_up(self, error: Exception) -> None:
+        self.failure = error
+        written = [tensor for tensor in self._withheld if id(tensor) not in _gradient_of]
+        self.behind = set(map(id, written))
+        self._withheld = [tensor for tensor in self._withheld if id(tensor) not in self.behind]
+        for tensor in written:
+            _GUARD.leave(tensor)
+            del _arrival_of[id(tensor)]
+        self._on_end(self)
 
     def _release(self) -> None:
         gradients = [self._release_last() for _ in range(len(self._withheld))]
@@ -144,10 +154,22 @@ class Arrival:
         return weakref.ref(tensor), _gradient_of.pop(id(tensor), None)
 
 
+def lost_update(failure: Exception) -> ExchangeError:
+    """Return the error for code that needs the gradients of a bucket that has failed."""
+    suspect = failure.suspect if isinstance(failure, ExchangeError) else None
+    return ExchangeError(f"the last update could not be completed: {failure}", suspect)
+
+
 class _Awaiting(AwaitsUpdate):
+    def __new__(cls, *args: Any, **kwargs: Any) -> Any:
+        """Let ``type(weight)(data)`` make a tensor of the weight's own class."""
+        return cls.__bases__[-1](*args, **kwargs)
+
     def await_update(self) -> None:
         if (arrival := _arrival_of.get(id(self))) is not None:  # or another thread has just finished it
             arrival.finish()
+            if arrival.failure is not None and id(self) in _gradient_of:
+                raise lost_update(arrival.failure) from arrival.failure
 
 
 class _Withholding(Guard):

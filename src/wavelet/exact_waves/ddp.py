@@ -14,7 +14,7 @@ from wavelet._utils._torch import ddp_reducer
 from wavelet._utils._torch.ambient import never_compiled
 from wavelet._utils._torch.patches import Patch
 from wavelet.exact_waves.counts import WaveCounts
-from wavelet.exact_waves.ddp_hook import WaveHook
+from wavelet.exact_waves.ddp_hook import WaveHook, obstacle_in_settings
 from wavelet.exact_waves.waves import ExactWaves
 
 Selection = Callable[[DistributedDataParallel], bool]
@@ -89,9 +89,7 @@ def obstacle_to_waves(wrapper: DistributedDataParallel) -> str:
 
 
 def _late_obstacle(wrapper: DistributedDataParallel) -> str:
-    if ddp_reducer.joins(wrapper):
-        return "the script uses Join, under which a rank without data runs no backward"
-    return ddp_reducer.OWN_HOOK if wrapper in _hooks and _hooks[wrapper].scripts_hook else ""
+    return _hooks[wrapper].obstacle() if wrapper in _hooks else obstacle_in_settings(wrapper)
 
 
 def _hook_of(wrapper: DistributedDataParallel) -> WaveHook:

@@ -45,6 +45,11 @@ def remember_cuts(gradient: Tensor, cuts: Sequence[int]) -> None:
     _cuts_of[gradient] = cuts
 
 
+def share_cuts(gradient: Tensor, copy: Tensor) -> None:
+    """Let clipping measure a copy of a gradient by the same shards, as the ranks without such a copy do."""
+    _cuts_of[copy] = _cuts_of[gradient]
+
+
 def _shards_of(gradient: Tensor, cuts: Sequence[int]) -> Sequence[Tensor]:
     real = torch.view_as_real(gradient) if gradient.is_complex() else gradient
     if not real.is_contiguous():

@@ -3,8 +3,9 @@
 import copy
 import inspect
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 
 import torch
@@ -18,9 +19,35 @@ from wavelet._utils._torch.tensors import is_plain_memory
 from wavelet.exact_waves.aliases import aliases_of
 from wavelet.exact_waves.arrival import Arrival, ArrivingGradient, gradient_behind, undisturbed
 
-_NAMES = "SGD Adam AdamW Adamax NAdam RAdam Adagrad Adadelta Adafactor RMSprop Rprop ASGD Muon".split()  # noqa: SIM905
-SEPARABLE = frozenset(getattr(torch.optim, name) for name in _NAMES if hasattr(torch.optim, name))
-"""The exact optimizer types that update each parameter by itself, and write their state in place once it exists."""
+_STATE_NAMES = {
+    "SGD": (),
+    "Adam": ("step", "exp_avg", "exp_avg_sq"),
+    "AdamW": ("step", "exp_avg", "exp_avg_sq"),
+    "Adamax": ("step", "exp_avg", "exp_inf"),
+    "NAdam": ("step", "exp_avg", "exp_avg_sq", "mu_product"),
+    "RAdam": ("step", "exp_avg", "exp_avg_sq"),
+    "Adagrad": ("step", "sum"),
+    "Adadelta": ("step", "square_avg", "acc_delta"),
+    "Adafactor": ("step",),
+    "RMSprop": ("step", "square_avg"),
+    "Rprop": ("step", "prev", "step_size"),
+    "ASGD": ("step", "eta", "mu", "ax"),
+    "Muon": ("momentum_buffer",),
+}
+SEPARABLE = {getattr(torch.optim, name): names for name, names in _STATE_NAMES.items()}
+"""The exact optimizer types that update each parameter by itself, and write their state in place once it exists. Each
+has the names of the state that it always needs."""
+_STATE_FOR_OPTION: dict[type[Optimizer], dict[str, str]] = {
+    torch.optim.SGD: {"momentum": "momentum_buffer"},
+    torch.optim.Adam: {"amsgrad": "max_exp_avg_sq"},
+    torch.optim.AdamW: {"amsgrad": "max_exp_avg_sq"},
+    torch.optim.RMSprop: {"momentum": "momentum_buffer", "centered": "grad_avg"},
+}
+"""The further state that an option needs, which a script may turn on at any step."""
+
+SURROUNDINGS: list[Callable[[], AbstractContextManager[None]]] = []
+"""Functions that are called at the script's step, for state of its thread that decides how a step is made. Each returns
+a context that brings this state back when the deferred step runs."""
 
 
 def obstacle_in(optimizer: Optimizer) -> str:
@@ -51,6 +78,10 @@ def step_or_defer(optimizer: Optimizer, note_cause: Callable[[str], None]) -> No
         finish_updates(weights)  # as after a second step with the same gradient
         arriving = {id(weight): gradient for weight in weights if (gradient := gradient_behind(weight.grad))}
         written = _written_tensors(optimizer, arriving, note_cause)
+        # This raises if a gradient is lost, so it comes before any part of the step.
+        finish_updates([weight.grad for weight in weights if id(weight) not in written])
+        still_arriving = [weight for weight in weights if id(weight) in written and gradient_behind(weight.grad)]
+        written = {id(weight): written[id(weight)] for weight in still_arriving}
         steps: dict[Arrival, _PartialStep] = {}
         immediate_groups = []
         for group in optimizer.param_groups:
@@ -71,7 +102,6 @@ def step_or_defer(optimizer: Optimizer, note_cause: Callable[[str], None]) -> No
             # If the versions advanced during the next forward, it would seem to have written to the weights.
             increment_version(tensors)
             arriving[key].arrival.withhold(tensors)
-        finish_updates([weight.grad for weight in weights if id(weight) not in written])
         _step(with_groups(optimizer, immediate_groups))
 
 
@@ -81,19 +111,24 @@ def _written_tensors(
     """For each weight whose step can wait, by its id, return all tensors that would show the step."""
     written: dict[int, list[Tensor]] = {}
     for group in optimizer.param_groups:
-        is_stateless = type(optimizer) is torch.optim.SGD and not group["momentum"]
         for weight in group["params"]:
             if id(weight) not in arriving:
                 continue
-            tensors = [weight, *optimizer.state.get(weight, {}).values()]
-            if len(tensors) == 1 and not is_stateless:
+            state = optimizer.state.get(weight, {})
+            tensors = [weight, *_tensors_in(state).values()]
+            if not all(isinstance(state.get(name), Tensor) for name in _needed_state(optimizer, group, weight)):
                 note_cause("the optimizer has created its state in that step")
-            elif not all(isinstance(tensor, Tensor) and is_plain_memory(tensor) for tensor in tensors):
+            elif not all(map(is_plain_memory, tensors)):
                 note_cause("a weight or its optimizer state is not an ordinary dense tensor")
             elif any(tensor.is_shared() for tensor in tensors):
                 note_cause("another process shares the memory of a weight or of its optimizer state")
             else:
                 written[id(weight)] = tensors
+    num_owners = Counter(id(value) for state in optimizer.state.values() for value in _tensors_in(state).values())
+    for key, tensors in list(written.items()):
+        if any(num_owners[id(tensor)] > 1 for tensor in tensors):  # the order of their updates matters
+            note_cause("several weights share a tensor of the optimizer's state")
+            del written[key]
     aliases = aliases_of([tensor for tensors in written.values() for tensor in tensors])
     for key, tensors in list(written.items()) if aliases else ():
         others = [aliases.get(id(tensor), []) for tensor in tensors]
@@ -103,6 +138,21 @@ def _written_tensors(
         else:
             tensors.extend(alias for found in others for alias in found or ())
     return written
+
+
+def _needed_state(optimizer: Optimizer, group: dict[str, Any], weight: Tensor) -> list[str]:
+    """Return the names of the state that a weight's step uses, and would create if it were missing."""
+    kind = type(optimizer)
+    names = [*SEPARABLE[kind], *(name for option, name in _STATE_FOR_OPTION.get(kind, {}).items() if group[option])]
+    if kind is torch.optim.Adafactor:
+        names += ("row_var", "col_var") if weight.dim() > 1 else ("variance",)
+    return names
+
+
+def _tensors_in(state: object) -> dict[str, Tensor]:
+    """A script may keep anything of its own in an optimizer's state."""
+    entries = state.items() if isinstance(state, dict) else ()
+    return {name: value for name, value in entries if isinstance(value, Tensor)}
 
 
 class _PartialStep:
@@ -120,27 +170,28 @@ class _PartialStep:
         copies = {name: tensor.clone() for name, tensor in lent.items() if tensor is not None}
         self._private = with_groups(optimizer, [], state=defaultdict(dict), **copies)
         self._num_threads = torch.get_num_threads()
+        self._surroundings = [capture() for capture in SURROUNDINGS]
 
     def add(self, settings: dict[str, Any], weights: Sequence[Tensor], gradients: Sequence[ArrivingGradient]) -> None:
         """Include some weights of one parameter group, whose hyperparameters are in ``settings``."""
         aliases = [nn.Parameter(weight.data, requires_grad=False) for weight in weights]
         for weight, alias, gradient in zip(weights, aliases, gradients, strict=True):
             alias.grad = gradient.values
-            self._private.state[alias] = {name: tensor.data for name, tensor in self._states.get(weight, {}).items()}
+            state = _tensors_in(self._states.get(weight))
+            self._private.state[alias] = {name: tensor.data for name, tensor in state.items()}
             if self._unscales or settings.get("foreach"):  # such steps may write to the gradient
                 gradient.norm = math.nan
         self._private.param_groups.append({**settings, "params": aliases})
 
     def run(self) -> None:
         """Make the step, with the same bits whichever thread the first use of a weight comes from."""
-        num_threads = torch.get_num_threads()
-        if num_threads != self._num_threads:
-            torch.set_num_threads(self._num_threads)
-        try:
+        with ExitStack() as stack:
+            if (num_threads := torch.get_num_threads()) != self._num_threads:
+                stack.callback(torch.set_num_threads, num_threads)
+                torch.set_num_threads(self._num_threads)
+            for context in self._surroundings:
+                stack.enter_context(context)
             _step(self._private)
-        finally:
-            if num_threads != self._num_threads:
-                torch.set_num_threads(num_threads)
 
 
 def _step(optimizer: Optimizer) -> None:

@@ -172,9 +172,9 @@ def view_like(parameter: Tensor, part: Tensor, *, real: bool = False) -> Tensor:
     if parameter.is_complex():
         pairs = part.view(*parameter.shape, 2)
         return pairs if real else torch.view_as_complex(pairs)
-    if parameter.is_contiguous() or not _is_dense(parameter):
-        return part.view(parameter.shape)
-    return part.as_strided(parameter.shape, parameter.stride(), part.storage_offset())
+    if parameter.is_contiguous() or _is_dense(parameter):  # even so, a dimension of size 1 may have any stride
+        return part.as_strided(parameter.shape, parameter.stride(), part.storage_offset())
+    return part.view(parameter.shape)
 
 
 def _as_real(gradient: Tensor) -> Tensor:

@@ -52,15 +52,15 @@ MUTANTS = [
     Mutant(
         "launcher-fused-strides",
         "integrations/launcher/update.py",
-        " and all(suits_fused_kernel(*own) for own in per_weight)",
+        "and suits_fused_kernel(*own)",
         "",
         f"{UPDATE}::test_complex_weights_and_those_with_gaps_keep_torchs_loop",
     ),
     Mutant(
         "launcher-fused-version",
         "integrations/launcher/update.py",
-        "torch.autograd.graph.increment_version(weights)  # as the loop does",
-        "pass  # unlike the loop",
+        "torch.autograd.graph.increment_version([weights[position] for position in suited])",
+        "pass",
         f"{UPDATE}::test_a_backward_through_updated_weights_still_raises",
     ),
 ]

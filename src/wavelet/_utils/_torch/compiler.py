@@ -73,12 +73,29 @@ def is_tracing() -> bool:
     return torch._guards.TracingContext.try_get() is not None
 
 
+def is_in_compiled_function() -> bool:
+    """Whether a compiled function has called this code, even through a graph break or a disabled function."""
+    frame = sys._getframe().f_back if "torch._dynamo" in sys.modules else None
+    while frame is not None:
+        if frame.f_code.co_name == "compile_wrapper" and frame.f_globals["__name__"] == "torch._dynamo.eval_frame":
+            return True
+        frame = frame.f_back
+    return False
+
+
 @contextmanager
 def as_if_not_compiling() -> Iterator[None]:
-    """Make ``torch.compiler.is_compiling`` false for real work that the compiler sets off while it is tracing."""
+    """Hide real work from the compiler or TorchScript's tracer that has set it off, and them from that work."""
     with ExitStack() as stack:
         if torch.compiler.is_compiling():
-            wrap_attribute(stack, torch.compiler, "_is_compiling_flag", lambda _: False)
+            if key := getattr(torch.compiler, "_IS_COMPILING", None):  # torch 2.13 has one flag for all threads
+                stack.callback(torch._C._stash_obj_in_tls, key, True)
+                torch._C._remove_obj_from_tls(key)
+            else:
+                wrap_attribute(stack, torch.compiler, "_is_compiling_flag", lambda _: False)
+        if torch._C._is_tracing():
+            stack.callback(torch._C._set_tracing_state, torch._C._get_tracing_state())
+            torch._C._set_tracing_state(None)
         yield
 
 

@@ -1,7 +1,9 @@
 """Private parts of DDP around its reducer. ``wrapper`` is always a ``DistributedDataParallel`` module."""
 
-from collections.abc import Callable
+import inspect
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from functools import cache
 from typing import Any
 
 import torch
@@ -10,11 +12,34 @@ from torch import Tensor
 from torch.autograd import Variable
 from torch.nn.parallel import DistributedDataParallel
 
+from wavelet._utils._torch.ambient import never_compiled
 from wavelet._utils._torch.patches import lend_attribute
+from wavelet._utils._torch.tensors import num_users_of_storage, storage_id
 
 CommunicationHook = Callable[[Any, Any], "torch.futures.Future[Tensor]"]
 OWN_HOOK = "the script has a communication hook of its own"
 _SECONDS_PER_NANOSECOND = 1e-9
+_KNOWN_OPTIONS = frozenset(
+    {
+        "batched_grad_copy",
+        "broadcast_buffers",
+        "bucket_cap_mb",
+        "bucket_cap_mb_list",
+        "check_reduction",
+        "device_ids",
+        "device_mesh",
+        "dim",
+        "find_unused_parameters",
+        "forward_sync_buffers",
+        "gradient_as_bucket_view",
+        "init_sync",
+        "lazy_bucket_allocation",
+        "output_device",
+        "process_group",
+        "static_graph",
+    }
+)
+"""DDP's options with which the waves are known to give its results. Any other must have its default."""
 
 
 def before_forwards(stack: ExitStack, notice: Callable[[Any], None]) -> None:
@@ -33,6 +58,7 @@ def before_reductions(stack: ExitStack, notice: Callable[[Any], None]) -> None:
 def _call_first(stack: ExitStack, owner: type, name: str, notice: Callable[[Any], None]) -> None:
     original = getattr(owner, name)
 
+    @never_compiled(callees_too=False)  # so that a compiled wrapper gives notice too
     def method(instance: Any, /, *args: Any, **kwargs: Any) -> Any:
         if not torch.compiler.is_dynamo_compiling():
             notice(instance)
@@ -88,10 +114,51 @@ def obstacle_to_hook(wrapper: Any) -> str:
     found = {
         OWN_HOOK: wrapper._get_ddp_logging_data().get("comm_hook"),
         "DDP has delay_all_reduce_named_params": wrapper._delay_all_reduce_params,
-        "DDP has skip_all_reduce_unused_params": wrapper.skip_all_reduce_unused_params,
         "DDP uses its Python reducer": wrapper._use_python_reducer,
     }
     return next((obstacle for obstacle, is_found in found.items() if is_found), "")
+
+
+def unknown_option(wrapper: Any) -> str:
+    """Return the name of an option that the wrapper has now and that is not known to work, or an empty string."""
+    attributes = vars(wrapper)
+    for name, default in _other_options().items():
+        value = getattr(wrapper, name) if name in vars(DistributedDataParallel) else attributes.get(name, default)
+        if (value or None) != (default or None):
+            return name
+    return ""
+
+
+@cache
+def _other_options() -> dict[str, Any]:
+    """Return the defaults of the installed DDP's other options: its arguments, and the properties that can be set."""
+    arguments = inspect.signature(DistributedDataParallel.__init__).parameters.values()
+    members = vars(DistributedDataParallel).items()
+    options: dict[str, Any] = {name: None for name, member in members if isinstance(member, property) and member.fset}
+    options |= {each.name: each.default for each in arguments if each.default is not each.empty}
+    return {name: default for name, default in options.items() if name not in _KNOWN_OPTIONS}
+
+
+def may_skip_gradients(wrapper: Any) -> bool:
+    """Whether the reducer leaves the gradient of a parameter alone if no rank has used it."""
+    return bool(wrapper.find_unused_parameters or wrapper.static_graph) and not wrapper.gradient_as_bucket_view
+
+
+def is_kept_natively(gradient: Tensor) -> bool:
+    """Whether more than Python and its parameter refers to a gradient, as a DLPack capsule does."""
+    return bool(gradient._use_count() > 2)  # type: ignore[attr-defined]
+
+
+def has_foreign_view(wrapper: Any, buffer: Tensor, weights: Sequence[Tensor], num_own_views: int) -> bool:
+    """After a backward with ``gradient_as_bucket_view``, whether more than DDP and the caller can see a bucket."""
+    gradients = [weight.grad for weight in weights]
+    views = [each for each in gradients if each is not None and storage_id(each) == storage_id(buffer)]
+    # The reducer has two views for each weight, of which one is the gradient. It has dropped those of a lazy bucket.
+    is_lazy = getattr(wrapper, "lazy_bucket_allocation", False)
+    num_views, num_holders = (len(views), 2) if is_lazy else (2 * len(weights), 3)
+    if any(view._use_count() > num_holders for view in views):  # type: ignore[attr-defined]
+        return True
+    return num_users_of_storage(buffer) != 1 + num_views + num_own_views
 
 
 def mean_seconds_waiting(wrapper: Any) -> float:

@@ -45,12 +45,19 @@ def updating_on_lookup(finish: Callable[[], None]) -> Iterator[None]:
 def _install(stack: ExitStack) -> None:
     lend_attribute(stack, nn.Module, "__getattr__", _updating_attribute(nn.Module.__getattr__))
     lend_attribute(stack, Tensor, "__setattr__", _updating_assigned_value(Tensor.__setattr__))
+    lend_attribute(stack, nn.Parameter, "__new__", staticmethod(_updating_wrapped_value(nn.Parameter.__new__)))
     lend_attribute(stack, Tracer, "trace", _finishing_first(Tracer.trace))
 
 
 def are_updates_pending() -> bool:
     """Whether a compiled function would now have to wait for all updates before it could run."""
     return bool(_finishers)
+
+
+def finish_all_updates() -> None:
+    """Apply all pending updates, before a change to how they would be made."""
+    for finish in list(_finishers):
+        finish()
 
 
 def finish_updates(operands: Iterable[Any]) -> bool:
@@ -83,12 +90,21 @@ def _updating_assigned_value(original: Any) -> Any:
     return __setattr__
 
 
+def _updating_wrapped_value(original: Any) -> Any:
+    """``nn.Parameter(weight)`` would take the weight's temporary class for a custom one."""
+
+    def __new__(kind: type, *args: Any, **kwargs: Any) -> Any:
+        finish_updates([*args, *kwargs.values()])
+        return original(kind, *args, **kwargs)
+
+    return __new__
+
+
 def _finishing_first(original: Any) -> Any:
     """A tracer replaces ``Module.__getattr__`` too, and would bring this patch back after its end."""
 
     def trace(*args: Any, **kwargs: Any) -> Any:
-        for finish in list(_finishers):
-            finish()
+        finish_all_updates()
         return original(*args, **kwargs)
 
     return trace

@@ -1,6 +1,6 @@
 """The first half of an engine's all-reduce under ``AllReduce(overlap_forward=True)``. Exact waves do the second."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import torch
@@ -9,6 +9,7 @@ from torch import Tensor
 from wavelet.devices.gradients import divide_
 from wavelet.exchange.algorithms.all_reduce import AllReduce
 from wavelet.exchange.buckets import NUM_BUCKETS_IN_HALVES, BucketLayout, Slot
+from wavelet.exchange.errors import ExchangeError
 from wavelet.exchange.exchange import Gradients, Share
 from wavelet.exchange.sync.ordered import OrderedAllReduce, Reduction
 from wavelet.exchange.transport.channel import Channel
@@ -35,7 +36,7 @@ class AllReduceInHalves(OrderedAllReduce):
 
     def __init__(self, choice: AllReduce, channel: Channel) -> None:
         super().__init__(choice, channel)
-        self.peering = Peering(channel.ranks.group, channel.explained)
+        self.peering = Peering(channel.ranks.group, _explaining_once(channel))
         self._sums: dict[int, HalvedSum] = {}  # by the number of the bucket
 
     def reduce_scatter(self, wave: int, total: Gradients, share: Share) -> tuple[Gradients, list[Scattered]]:
@@ -72,6 +73,18 @@ class AllReduceInHalves(OrderedAllReduce):
         summed = flight.sent[self._first_bucket].split(list(map(len, flags)))
         for bucket_flags, total in zip(flags, summed, strict=True):
             bucket_flags.copy_(total)
+
+
+def _explaining_once(channel: Channel) -> Callable[[BaseException], ExchangeError]:
+    """All buckets in flight fail for one cause, and finding it takes seconds."""
+    found: list[ExchangeError] = []
+
+    def explain(error: BaseException) -> ExchangeError:
+        if not found:
+            found.append(channel.explained(error))
+        return ExchangeError(str(found[0]), found[0].suspect)
+
+    return explain
 
 
 def _flags_of(flight: Reduction) -> list[Tensor]:

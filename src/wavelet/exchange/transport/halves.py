@@ -27,6 +27,7 @@ class HalvedSum:
     Attributes:
         own: This rank's shard.
         cuts: The positions in ``flat`` at which the second and the later shards begin.
+        num_views: How many tensors this object has that view ``flat``, with ``flat`` itself.
     """
 
     def __init__(self, peering: Peering, tag: int, flat: Tensor) -> None:
@@ -34,6 +35,7 @@ class HalvedSum:
         self._peering, self._tag = peering, tag
         shards = flat.tensor_split(peering.group.size())
         self.cuts = list(accumulate(map(len, shards[:-1])))
+        self.num_views = 1 + len(shards)
         self._others = dict(enumerate(shards))
         self.own = self._others.pop(peering.group.rank())
         self._received = {peer: torch.empty_like(self.own) for peer in self._others}

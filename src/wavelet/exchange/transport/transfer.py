@@ -1,12 +1,23 @@
 """Sends tensors from rank to rank in the background, without copying them."""
 
+import threading
+import weakref
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
+import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from wavelet._utils._torch.profiler import recording_ranges
 from wavelet.exchange.errors import ExchangeError
+
+_SECONDS_BETWEEN_PROBES = 2.0
+"""Short enough for a save between a scheduler's SIGTERM and its SIGKILL, and longer than nearly all transfers."""
+_PROBE_TAG = 2**31 - 1
+"""The largest tag, under which nothing is ever sent."""
+_broken: weakref.WeakKeyDictionary[dist.ProcessGroup, dict[int, RuntimeError]] = weakref.WeakKeyDictionary()
+"""For each group, the peers whose connection a probe has found broken, with the error."""
 
 
 class Peering(NamedTuple):
@@ -42,30 +53,79 @@ class Transfer:
 
     def __init__(self, peering: Peering, tag: int, sent: Mapping[int, Tensor], received: Mapping[int, Tensor]) -> None:
         self._peering: Peering | None = peering
-        self._works: list[dist.Work] = []
-        self._failure: RuntimeError | None = None
-        group = peering.group
-        try:
-            # A peer sends only once it has heard of the receive, and that notice must not queue behind our own data.
-            self._works += (group.recv([tensor], peer, tag) for peer, tensor in received.items() if len(tensor))
-            self._works += (group.send([tensor], peer, tag) for peer, tensor in sent.items() if len(tensor))
-        except RuntimeError as error:  # the connection is known to be broken
-            self._failure = error
+        self._swaps = [_Swap(peering.group, peer, tag, sent[peer], received[peer]) for peer in received]
 
     def wait(self) -> None:
         """Block until all messages have been sent and received. This may be called again, also after Ctrl-C.
 
+        A message that a dead rank has not taken is no error, since this rank has all that it needs.
+
         Raises:
-            ExchangeError: Another rank has died, or has not answered in time.
+            ExchangeError: Another rank has died before its message arrived, or has not answered in time.
         """
-        while self._works and self._failure is None:
-            try:
-                if not self._works[-1].is_completed():  # a second wait would expect a second message
-                    self._works[-1].wait()
-                self._works.pop()
-            except RuntimeError as error:
-                self._failure = error
-        if self._failure is not None:
-            assert self._peering is not None
-            raise self._peering.explain(self._failure) from self._failure
+        if (peering := self._peering) is None:
+            return
+        for failure in [swap.outcome(peering.group) for swap in self._swaps]:
+            if failure is not None:
+                raise peering.explain(failure) from failure
         self._peering = None  # it may lead to the model, which a finished transfer must not keep alive
+
+
+class _Swap:
+    """The two messages between this rank and one peer.
+
+    If the peer dies in the middle of a message, gloo's wait for it lasts the group's whole timeout, and cannot be
+    ended. So a thread waits in the caller's place, and the caller watches the connection.
+    """
+
+    def __init__(self, group: dist.ProcessGroup, peer: int, tag: int, sent: Tensor, received: Tensor) -> None:
+        self._peer = peer
+        self._has_received = not len(received)
+        self._failure: RuntimeError | None = None
+        receiving, sending = None, None
+        # Gloo would end a profiler's record in the wait, and so write to freed memory if that profiler has stopped.
+        with recording_ranges(is_on=False):
+            try:
+                # A peer sends only once it has heard of the receive, and that notice must not queue behind our data.
+                receiving = group.recv([received], peer, tag) if len(received) else None
+                sending = group.send([sent], peer, tag) if len(sent) else None
+            except RuntimeError as error:  # the connection is known to be broken
+                self._failure = error
+        self._thread = threading.Thread(
+            target=self._wait, args=(receiving, sending), name="wavelet transfer", daemon=True
+        )
+        self._thread.start()
+
+    def outcome(self, group: dist.ProcessGroup) -> RuntimeError | None:
+        """Wait until nothing uses the tensors any more. Return the error if the peer's message has not arrived."""
+        broken = _broken.setdefault(group, {})
+        while self._thread.is_alive() and self._failure is None:
+            if self._peer in broken:
+                if not self._has_received:  # the peer may have sent all and left just now
+                    self._thread.join(_SECONDS_BETWEEN_PROBES)
+                self._failure = broken[self._peer]
+            else:
+                self._thread.join(_SECONDS_BETWEEN_PROBES)
+                if self._thread.is_alive() and (error := _probe(group, self._peer)):
+                    broken[self._peer] = error
+        return None if self._has_received else self._failure
+
+    def _wait(self, receiving: dist.Work | None, sending: dist.Work | None) -> None:
+        try:
+            if receiving is not None:
+                receiving.wait()
+                self._has_received = True
+            if sending is not None:
+                sending.wait()
+        except RuntimeError as error:
+            self._failure = error.with_traceback(None)
+
+
+def _probe(group: dist.ProcessGroup, peer: int) -> RuntimeError | None:
+    """Return the error of a connection that is broken. Gloo shows it only to an operation that starts."""
+    with recording_ranges(is_on=False):
+        try:
+            group.recv([torch.empty(1, device="cpu")], peer, _PROBE_TAG)
+        except RuntimeError as error:
+            return error.with_traceback(None)  # whose frames would keep the group alive
+    return None
