@@ -12,6 +12,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import wavelet
+from wavelet._utils._torch import ddp_reducer
 from wavelet.exact_waves import ddp_hook
 from wavelet.exchange.sync import rows
 from wavelet.exchange.transport import halves
@@ -27,6 +28,7 @@ class Usual:
     """An embedding, a convolution in channels-last, BatchNorm and a head, with clipping and a scheduler."""
 
     ddp_switch = None
+    further_switches = ()
     bucket_mb = 0.002
     cause = None
     """What the one warning names, if the waves cannot run."""
@@ -39,7 +41,7 @@ class Usual:
     def __init__(self, rank):
         self.rank, self.seen = rank, []
         torch.manual_seed(0)
-        options = {self.ddp_switch: True} if self.ddp_switch else {}
+        options = dict.fromkeys(filter(None, (self.ddp_switch, *self.further_switches)), True)
         self.model = DistributedDataParallel(self.make_model(), bucket_cap_mb=self.bucket_mb, **options)
         self.weights = list(self.model.parameters())
         self.optimizer = self.make_optimizer()
@@ -451,6 +453,200 @@ class Joins(Usual):
 
 class JoinsLater(Joins):
     first_step = 3
+
+
+class KeepsBucketViews(Usual):
+    """From the time when DDP has its final buckets, the script clips through views that it has kept."""
+
+    ddp_switch = BucketViews.ddp_switch
+    cause = "the script shares the memory of a gradient"
+
+    def keep(self, gradient):
+        return gradient.data
+
+    def clip(self, step):
+        if step == 1:
+            self.kept = list(map(self.keep, self.gradients()))
+        for view in self.kept if step else ():
+            self.seen.append(torch.as_tensor(view).clamp_(-0.02, 0.02).clone())
+
+    clear = ZeroesBucketViewsInPlace.clear
+
+
+class KeepsArraysOfBuckets(KeepsBucketViews):
+    def keep(self, gradient):
+        return gradient.numpy()
+
+    clear = Usual.clear
+
+
+class KeepsCapsulesOfBuckets(KeepsBucketViews):
+    def keep(self, gradient):
+        return numpy.from_dlpack(gradient)
+
+
+class KeepsCapsulesOfGradients(KeepsCapsulesOfBuckets):
+    ddp_switch = None
+
+
+class FirstRankKeepsAGradient(Usual):
+    """The ranks clip with the same bits, although only one has gradients outside of the buckets."""
+
+    num_missed = None
+
+    def clip(self, step):
+        self.kept = self.weights[4].grad.view(-1) if self.rank == 0 and step % 4 else None
+        super().clip(step)
+
+    clear = ZeroesBucketViewsInPlace.clear
+
+
+class StridesOfSizeOne(Usual):
+    """These weights count as contiguous, but have other strides."""
+
+    def make_model(self):
+        model = super().make_model()
+        model.insert(4, nn.Sequential(nn.Conv2d(8, 8, 1), nn.Conv2d(8, 8, 3, padding=1, groups=8)))
+        model[-1].weight = nn.Parameter(torch.randn(9, 1).t())
+        return model.to(memory_format=torch.channels_last)
+
+
+class GradientWithOtherStrides(Usual):
+    num_missed = None
+
+    def backward(self, step):
+        self.weights[1].grad = torch.zeros(self.weights[1].shape)
+        super().backward(step)
+        self.seen.append(self.weights[1].grad.view(-1).clone())
+
+
+class SetsUnusedGradients(UnusedParameters):
+    """DDP leaves these gradients alone. The script gives them to no optimizer, so that the ranks' weights agree."""
+
+    def make_model(self):
+        model = super().make_model()
+        model[0].table = nn.Embedding(4, 2)
+        return model
+
+    def make_optimizer(self):
+        self.unused = self.model.module[0].spare, self.model.module[0].table.weight
+        self.weights = [weight for weight in self.weights if all(weight is not other for other in self.unused)]
+        return super().make_optimizer()
+
+    def backward(self, step):
+        for weight in self.unused:
+            weight.grad = torch.full_like(weight, self.rank + 1.0) if step % 2 or self.rank else None
+        super().backward(step)
+        self.seen.append([copy.deepcopy(weight.grad) for weight in self.unused])
+
+    def clip(self, step):
+        pass
+
+
+class SetsUnusedGradientsInAStaticGraph(SetsUnusedGradients):
+    ddp_switch = StaticGraph.ddp_switch
+
+    def make_model(self):
+        model = super().make_model()
+        del model[-1].forward
+        return model
+
+
+class TurnsMomentumOn(Usual):
+    """The script keeps entries of its own in the state, before the optimizer has any."""
+
+    num_missed = 2
+
+    def make_optimizer(self):
+        optimizer = torch.optim.SGD(self.weights, 0.05)
+        for weight in self.weights:
+            optimizer.state[weight].update(initial=weight.detach().clone(), name="any")
+        return optimizer
+
+    def update(self, step):
+        self.optimizer.param_groups[0]["momentum"] = 0.9 * (step >= 3)
+        super().update(step)
+
+
+class SharesOneCounter(Usual):
+    cause = "several weights share a tensor of the optimizer's state"
+
+    def clear(self, step):
+        super().clear(step)
+        for weight in () if step else self.weights:
+            self.optimizer.state[weight]["step"] = self.optimizer.state[self.weights[0]]["step"]
+
+
+class WrapsItsWeights(Usual):
+    num_missed = 5
+    WRAPPERS = (
+        nn.Parameter,
+        lambda weight: nn.Parameter(data=weight, requires_grad=False),
+        lambda weight: type(weight)(weight.data),
+        nn.Buffer,
+    )
+
+    def clear(self, step):
+        super().clear(step)
+        if step - 1 in range(len(self.WRAPPERS)):
+            wrapped = self.WRAPPERS[step - 1](self.weights[4])
+            assert type(wrapped) in (nn.Parameter, torch.Tensor)
+            self.seen += wrapped.detach().clone(), type(wrapped) is nn.Parameter
+
+
+class Profiles(Usual):
+    """Each profiler ends while transfers that have started under it are pending."""
+
+    def step(self, step):
+        with torch.profiler.profile() as profiler:
+            super().step(step)
+        names = {event.name for event in profiler.events()}
+        assert "aten::mm" in names
+        assert not names & {"gloo:send", "gloo:recv"}
+
+
+class BatchedCopies(SetsUnusedGradients):
+    further_switches = ("batched_grad_copy",)
+
+
+class UnknownOption(Usual):
+    """As if the installed torch had brought this option."""
+
+    ddp_switch = "batched_grad_copy"
+    cause = "DDP has batched_grad_copy"
+
+    def train(self):
+        options = {**ddp_reducer._other_options(), self.ddp_switch: False}
+        with mock.patch.object(ddp_reducer, "_other_options", lambda: options):
+            super().train()
+
+
+if hasattr(DistributedDataParallel, "finalize_backward"):
+
+    class FinalizesByHand(Usual):
+        cause = "require_manual_backward_finalization"
+        first_step = 0
+
+        def backward(self, step):
+            self.model.require_manual_backward_finalization = step >= self.first_step
+            super().backward(step)
+            if step >= self.first_step:
+                self.model.finalize_backward()
+
+    class FinalizesByHandLater(FinalizesByHand):
+        first_step = 3
+
+    class LazyBucketViews(ZeroesBucketViewsInPlace):
+        further_switches = ("lazy_bucket_allocation",)
+
+
+class GetsAnotherGroup(Usual):
+    cause = "another process group"
+
+    def step(self, step):
+        if step == 3:
+            self.model._update_process_group(dist.new_group())
+        super().step(step)
 
 
 def train(name, rank, *, with_waves):

@@ -1,5 +1,6 @@
 """What happens to an engine's update that is still pending: its timing, memory, saving, ending, and failures."""
 
+import copy
 import gc
 import math
 import multiprocessing
@@ -379,13 +380,16 @@ def die_before_the_all_gather(rank, size, folder):
     scenario = WithoutOptimizations(rank)
     engine = scenario.engine()
     train(scenario, engine, range(3))
+    wanted = copy.deepcopy(scenario.model.state_dict())
     if rank == 1:
         HalvedSum.gather = lambda _: (dist.barrier(), os.kill(os.getpid(), signal.SIGKILL))
     train(scenario, engine, [3])
     dist.barrier(async_op=True)
-    for use in (scenario.model.state_dict, scenario.model.state_dict, lambda: train(scenario, engine, [4])):
-        with pytest.raises(wavelet.ExchangeError, match="rank 1"):
-            use()
+    with pytest.warns(wavelet.ExchangeWarning, match="one step behind.*rank 1"):
+        torch.testing.assert_close(scenario.model.state_dict(), wanted, rtol=0, atol=0)
+    with pytest.raises(wavelet.ExchangeError, match="rank 1"):
+        train(scenario, engine, [4])
+    torch.testing.assert_close(scenario.model.state_dict(), wanted, rtol=0, atol=0)
     (folder / "ended").touch()
     os._exit(1)
 

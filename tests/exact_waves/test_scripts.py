@@ -2,15 +2,13 @@
 
 import copy
 import ctypes
-import os
-import signal
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.fx.experimental.proxy_tensor import make_fx
 from torch.nn.parallel import DistributedDataParallel
 
 import wavelet
@@ -19,10 +17,10 @@ from tests.emulated_cuda.worker import skip_without_emulation
 from tests.exchange import ranks
 from tests.support.models import assert_same
 from wavelet._utils._torch.patches import PATCHES
-from wavelet.exchange.transport.halves import HalvedSum
+from wavelet.tape.entry.scopes import leave_alone, on_this_thread
 
 from .loops import LOOPS, NUM_STEPS, Usual, train
-from .scenarios import is_withheld
+from .scenarios import Marked, is_withheld
 
 pytestmark = pytest.mark.distributed
 COUNTERS = Path("/proc/self/io")
@@ -157,22 +155,89 @@ def test_an_extension_gets_a_weight_from_its_module_or_else_an_error():
     ranks.run(use_an_address, 2)
 
 
-def train_compiled(rank, size, is_wrapper_compiled):
+def train_compiled(rank, size, part, cause):
     Usual.bucket_mb = None  # the compiler refuses small buckets
 
-    def weights(with_waves):
+    def trained(with_waves):
+        torch.compiler.reset()
         loop = Usual(rank)
         wavelet.optimize(loop.model, waves=with_waves)
-        (loop.model if is_wrapper_compiled else loop.model.module).compile(backend="eager")
-        for step in range(4):
-            loop.step(step)
-        return [weight.detach().clone() for weight in loop.weights]
+        if part in ("wrapper", "model"):
+            (loop.model if part == "wrapper" else loop.model.module).compile(backend="eager")
 
-    torch.testing.assert_close(weights(True), weights(False))
+        def update(loss):
+            loss.backward()
+            loop.optimizer.step()
+            loop.optimizer.zero_grad()
+
+        def whole_step(step):
+            update(loop.loss(step))
+
+        update = torch.compile(update, backend="eager") if part == "update" else update
+        whole_step = torch.compile(whole_step, backend="eager") if part == "step" else whole_step
+        for _ in range(4):
+            whole_step(0)
+        return [weight.detach().clone() for weight in loop.weights], wavelet.savings(loop.model).waves
+
+    (weights, counts), (wanted, _) = trained(True), trained(False)
+    torch.testing.assert_close(weights, wanted)
+    assert not counts.overlapped, (part, counts)
+    assert counts.missed[cause] >= 2, (part, counts)
 
 
-def test_a_compiled_model_trains_as_under_ddp():
-    ranks.run_all(train_compiled, 2, [(False,), (True,)])
+def test_compiled_code_trains_as_under_ddp_and_is_named_as_the_cause():
+    called, inside = "compiled or traced code has run", "the backward has run inside a compiled function"
+    ranks.run_all(train_compiled, 2, [("model", called), ("wrapper", called), ("update", inside), ("step", inside)])
+
+
+def export(rank, size):
+    inputs = torch.ones(2, 72)
+    exports = [
+        lambda head: torch.export.export(head, (inputs,), strict=True).module(),
+        lambda head: torch.export.export(head, (inputs,), strict=False).module(),
+        lambda head: make_fx(head)(inputs),
+    ]
+    plain, loop = Usual(rank), started_loop(rank)
+    for step in range(3):
+        plain.step(step)
+    for step, exported in enumerate(exports, 3):
+        plain.step(step), loop.step(step)
+        assert is_withheld(loop.weights[4])
+        found = exported(loop.model.module[5:])
+        torch.testing.assert_close(found(inputs), plain.model.module[5:](inputs))
+        assert len(found.graph.nodes) == len(exported(plain.model.module[5:]).graph.nodes)
+    torch.testing.assert_close(loop.weights, plain.weights)
+
+
+def test_an_export_gets_the_pending_update_and_does_not_record_it():
+    ranks.run(export, 2)
+
+
+def fuse_alike(rank, size):
+    """Rank 0 reads its gradients, and so makes each step at once. The other defers it, into another scope."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(8, 200), nn.Tanh(), nn.Linear(200, 400), nn.Tanh(), nn.Linear(400, 200))
+    model[4].bias = Marked(model[4].bias.data)
+    wrapper = DistributedDataParallel(wavelet.optimize(model, waves=True), bucket_cap_mb=0.1)
+    weights = list(model.parameters())
+    with pytest.warns(UserWarning, match="duplicate parameters"):
+        optimizer = torch.optim.AdamW([*weights, weights[1]])
+    with wavelet.patch(waves=True):
+        for step in range(6):
+            wrapper(torch.randn(4, 8) + rank).square().mean().backward()
+            if rank == 0:
+                max(weight.grad.abs().max() for weight in weights)
+            optimizer.step()
+            optimizer.zero_grad()
+            assert is_withheld(weights[0]) == (rank == 1 and step > 0)
+            if step == 3:
+                with on_this_thread(leave_alone):
+                    model.state_dict()
+    return [weight.detach() for weight in weights]
+
+
+def test_all_ranks_choose_the_same_kernel_for_each_weight():
+    assert_same(*ranks.run(fuse_alike, 2))
 
 
 def train_on_a_gpu(rank, size):
@@ -198,32 +263,3 @@ def test_one_rank_gets_plain_ddp_without_a_warning(group_of_one, recwarn):
     assert not recwarn
     with pytest.raises(TypeError, match="waves must be True or False"):
         wavelet.optimize(model, waves=2)
-
-
-def die(rank, size, folder, number, is_in_all_gather):
-    """The last rank ends in its fourth step. The others then try to save, as a handler of errors might."""
-    signal.signal(signal.SIGINT, signal.default_int_handler)
-    loop = started_loop(rank)
-    loop.model.state_dict()
-    if rank == size - 1 and is_in_all_gather:
-        HalvedSum.gather = lambda _: os.kill(os.getpid(), signal.SIGKILL)
-    elif rank == size - 1:
-        loop.clip = lambda _: os.kill(os.getpid(), number)
-    with pytest.raises(RuntimeError):
-        for step in range(3, 6):
-            loop.step(step)
-    with pytest.raises(wavelet.ExchangeError) if is_in_all_gather else suppress(wavelet.ExchangeError):
-        loop.model.state_dict()
-        assert {int(state["step"]) for state in loop.optimizer.state.values()} == {4}
-    (folder / str(rank)).touch()
-    os._exit(1)
-
-
-@pytest.mark.parametrize("size", [2, 3])
-@pytest.mark.parametrize(
-    ("number", "is_in_all_gather"), [(signal.SIGKILL, True), (signal.SIGKILL, False), (signal.SIGINT, False)]
-)
-def test_a_rank_that_ends_ends_the_others_and_none_can_save_half_an_update(size, number, is_in_all_gather, tmp_path):
-    with ranks.started(die, size, tmp_path, number, is_in_all_gather) as (_, processes):
-        printed = [process.communicate()[0].decode() for process in processes]
-    assert all((tmp_path / str(rank)).exists() for rank in range(size - 1)), "\n".join(printed)

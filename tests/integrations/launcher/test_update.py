@@ -72,7 +72,11 @@ def test_complex_weights_and_those_with_gaps_keep_torchs_loop():
             layer.weight, layer.bias = (nn.Parameter(weight.cfloat()) for weight in (layer.weight, layer.bias))
         return model
 
-    assert not is_fused_with_the_same_result(Adam, prepare=with_gaps)
+    def only_that_weight(weights):
+        return Adam([next(weights)])
+
+    assert not is_fused_with_the_same_result(only_that_weight, prepare=with_gaps)
+    assert is_fused_with_the_same_result(Adam, prepare=with_gaps)  # the other weights get the kernel
     assert not is_fused_with_the_same_result(Adam, prepare=as_complex)
 
 

@@ -4,7 +4,7 @@ Under exact waves, a step returns before all parameters are updated. Such a para
 and no memory, and an operator applies its update first. A C++ extension may ask for its address without any operator,
 but nearly all such code gets its weights from ``module.weight``.
 
-``torch.compile`` and ``torch.fx`` would trace the subclass and this patch, so they get neither.
+``torch.compile``, ``torch.export`` and ``torch.fx`` would trace the subclass and this patch, so they get neither.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -12,6 +12,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from torch import Tensor, nn
+from torch._guards import TracingContext
 from torch.fx import Tracer
 
 from wavelet._utils._torch.compiler import preparing_compiled_calls
@@ -47,6 +48,7 @@ def _install(stack: ExitStack) -> None:
     lend_attribute(stack, Tensor, "__setattr__", _updating_assigned_value(Tensor.__setattr__))
     lend_attribute(stack, nn.Parameter, "__new__", staticmethod(_updating_wrapped_value(nn.Parameter.__new__)))
     lend_attribute(stack, Tracer, "trace", _finishing_first(Tracer.trace))
+    lend_attribute(stack, TracingContext, "__init__", _finishing_first(TracingContext.__init__))  # as an export makes
 
 
 def are_updates_pending() -> bool:
@@ -101,7 +103,7 @@ def _updating_wrapped_value(original: Any) -> Any:
 
 
 def _finishing_first(original: Any) -> Any:
-    """A tracer replaces ``Module.__getattr__`` too, and would bring this patch back after its end."""
+    """This patch must not end during a trace: fx would bring it back, and Dynamo's guards would miss it."""
 
     def trace(*args: Any, **kwargs: Any) -> Any:
         finish_all_updates()
