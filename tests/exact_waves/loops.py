@@ -495,7 +495,8 @@ class FirstRankKeepsAGradient(Usual):
     num_missed = None
 
     def clip(self, step):
-        self.kept = self.weights[4].grad.view(-1) if self.rank == 0 and step % 4 else None
+        if self.rank == 0 and step in (3, 9):
+            self.kept = self.weights[4].grad.view(-1) if step == 3 else None
         super().clip(step)
 
     clear = ZeroesBucketViewsInPlace.clear
@@ -598,6 +599,9 @@ class Profiles(Usual):
     """Each profiler ends while transfers that have started under it are pending."""
 
     def step(self, step):
+        if step not in (2, 3):
+            super().step(step)
+            return
         with torch.profiler.profile() as profiler:
             super().step(step)
         names = {event.name for event in profiler.events()}

@@ -3,6 +3,7 @@
 ``python -m tests.exact_waves.random_scripts FIRST LAST`` compares those of a range of seeds.
 """
 
+import importlib
 import inspect
 import random
 import sys
@@ -178,9 +179,8 @@ def faults(seeds):
 
 
 if __name__ == "__main__":
-    from tests.exact_waves import random_scripts  # the ranks import their function by its module's name
-
+    named = importlib.import_module(__spec__.name)  # the ranks import their function by its module's name
     first, last = map(int, sys.argv[1:])
-    texts = random_scripts.faults(range(first, last))
+    texts = named.faults(range(first, last))
     print(*texts, f"{len(texts)} of {last - first} scripts have a fault", sep="\n")
     sys.exit(bool(texts))

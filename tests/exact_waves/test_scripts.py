@@ -47,7 +47,7 @@ def assert_like_ddp(size, names):
 
 def test_the_main_steps():
     names = "Scaler", "KeepsStateDicts", "KeepsOldGradients", "FirstRankReadsGradients", "OtherUses", "StepHook"
-    assert_like_ddp(2, names)
+    assert_like_ddp(2, [*names, "KeepsBucketViews", "SetsUnusedGradients", "TurnsMomentumOn", "SharesOneCounter"])
 
 
 @pytest.mark.parametrize("size", [2, 3])
@@ -188,6 +188,20 @@ def train_compiled(rank, size, part, cause):
 def test_compiled_code_trains_as_under_ddp_and_is_named_as_the_cause():
     called, inside = "compiled or traced code has run", "the backward has run inside a compiled function"
     ranks.run_all(train_compiled, 2, [("model", called), ("wrapper", called), ("update", inside), ("step", inside)])
+
+
+def train_with_the_python_reducer(rank, size):
+    torch._dynamo.config.optimize_ddp = "python_reducer"
+    torch.manual_seed(0)
+    model = wavelet.optimize(DistributedDataParallel(nn.Linear(2, 1)), waves=True)
+    with pytest.warns(wavelet.OptionWarning, match="Python reducer"):
+        torch.compile(model, backend="eager")(torch.full((1, 2), float(rank))).sum().backward()
+    assert model.module.weight.grad.tolist() == [[0.5, 0.5]]
+    assert "Python reducer" in str(wavelet.savings(model))
+
+
+def test_a_wrapper_that_the_compiler_traces_says_why_it_has_no_waves():
+    ranks.run(train_with_the_python_reducer, 2)
 
 
 def export(rank, size):

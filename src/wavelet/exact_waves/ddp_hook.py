@@ -6,7 +6,7 @@ import weakref
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import torch
 import torch.distributed as dist
@@ -63,7 +63,8 @@ class WaveHook:
     def __init__(self, wrapper: DistributedDataParallel) -> None:
         self.waves: ExactWaves | None = None
         self.scripts_hook: Any = None
-        self._wrapper = weakref.proxy(wrapper)  # the reducer holds this object where no collector sees it
+        # The reducer holds this object where no collector sees it.
+        self._wrapper = cast(DistributedDataParallel, weakref.proxy(wrapper))
         self._weights: list[Tensor] = list(wrapper.module.parameters())
         self._indexes = {id(weight): index for index, weight in enumerate(self._weights)}
         self._by_rows = set(embeddings_of(wrapper.module))

@@ -3,6 +3,7 @@
 from ..mutant import Mutant
 
 ARRIVAL = "exact_waves/arrival.py"
+HOOK = "exact_waves/ddp_hook.py"
 RULES = "exact_waves/rules.py"
 STEPS = "exact_waves/steps.py"
 LOOKUPS = "_utils/_torch/lookups.py"
@@ -23,4 +24,8 @@ MUTANTS = [
     Mutant("exact-kept-gradient", ARRIVAL, "gradients if self._is_borrowed else ()", "()", SCRIPTS),
     Mutant("exact-overflow", RULES, "not all(math.isfinite(gradient.norm) for gradient in arriving) or ", "", SCRIPTS),
     Mutant("exact-same-norm", "exact_waves/norms.py", "if gradient not in _cuts_of:", "if True:", SCRIPTS),
+    Mutant("exact-bucket-views", HOOK, "if viewed:", "if False:", SCRIPTS),
+    Mutant("exact-unused", HOOK, "or version_of(weight.grad) == version:", "or False:", SCRIPTS),
+    Mutant("exact-new-state", STEPS, 'torch.optim.SGD: {"momentum": "momentum_buffer"},', "", SCRIPTS),
+    Mutant("exact-shared-state", STEPS, "num_owners[id(tensor)] > 1", "False", SCRIPTS),
 ]

@@ -58,10 +58,16 @@ def before_reductions(stack: ExitStack, notice: Callable[[Any], None]) -> None:
 def _call_first(stack: ExitStack, owner: type, name: str, notice: Callable[[Any], None]) -> None:
     original = getattr(owner, name)
 
+    @never_compiled(callees_too=True)
+    def give_notice(instance: Any) -> None:
+        notice(instance)
+
+    # Dynamo traces a wrapper only under the Python reducer. It calls a function with this mark as it does so.
+    vars(give_notice)["_dynamo_marked_constant"] = True
+
     @never_compiled(callees_too=False)  # so that a compiled wrapper gives notice too
     def method(instance: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if not torch.compiler.is_dynamo_compiling():
-            notice(instance)
+        give_notice(instance)
         return original(instance, *args, **kwargs)
 
     lend_attribute(stack, owner, name, method)

@@ -1,5 +1,6 @@
 """Sends tensors from rank to rank in the background, without copying them."""
 
+import _thread
 import threading
 import weakref
 from collections.abc import Callable, Mapping
@@ -82,43 +83,50 @@ class _Swap:
         self._peer = peer
         self._has_received = not len(received)
         self._failure: RuntimeError | None = None
-        receiving, sending = None, None
+        works: list[dist.Work] = []
         # Gloo would end a profiler's record in the wait, and so write to freed memory if that profiler has stopped.
         with recording_ranges(is_on=False):
             try:
                 # A peer sends only once it has heard of the receive, and that notice must not queue behind our data.
-                receiving = group.recv([received], peer, tag) if len(received) else None
-                sending = group.send([sent], peer, tag) if len(sent) else None
+                works += [group.recv([received], peer, tag)] if len(received) else []
+                works += [group.send([sent], peer, tag)] if len(sent) else []
             except RuntimeError as error:  # the connection is known to be broken
                 self._failure = error
-        self._thread = threading.Thread(
-            target=self._wait, args=(receiving, sending), name="wavelet transfer", daemon=True
-        )
-        self._thread.start()
+        self._is_running, self._running = True, threading.Lock()
+        self._running.acquire()
+        # Unlike `threading.Thread.start`, this does not make the backward wait until the thread has got a core.
+        _thread.start_new_thread(self._wait, (works,))
 
     def outcome(self, group: dist.ProcessGroup) -> RuntimeError | None:
         """Wait until nothing uses the tensors any more. Return the error if the peer's message has not arrived."""
         broken = _broken.setdefault(group, {})
-        while self._thread.is_alive() and self._failure is None:
+        while self._is_running and self._failure is None:
             if self._peer in broken:
                 if not self._has_received:  # the peer may have sent all and left just now
-                    self._thread.join(_SECONDS_BETWEEN_PROBES)
+                    self._join()
                 self._failure = broken[self._peer]
             else:
-                self._thread.join(_SECONDS_BETWEEN_PROBES)
-                if self._thread.is_alive() and (error := _probe(group, self._peer)):
+                self._join()
+                if self._is_running and (error := _probe(group, self._peer)):
                     broken[self._peer] = error
         return None if self._has_received else self._failure
 
-    def _wait(self, receiving: dist.Work | None, sending: dist.Work | None) -> None:
+    def _join(self) -> None:
+        if self._running.acquire(timeout=_SECONDS_BETWEEN_PROBES):
+            self._running.release()
+
+    def _wait(self, works: list[dist.Work]) -> None:
+        """The receive is first. Each work is dropped as it ends, so that its tensor is free when `outcome` returns."""
         try:
-            if receiving is not None:
-                receiving.wait()
+            while works:
+                works[0].wait()
                 self._has_received = True
-            if sending is not None:
-                sending.wait()
+                del works[0]
         except RuntimeError as error:
             self._failure = error.with_traceback(None)
+        finally:
+            self._is_running = False
+            self._running.release()
 
 
 def _probe(group: dist.ProcessGroup, peer: int) -> RuntimeError | None:
