@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from torch import Tensor, nn
 
 
-class Layers:
+class WeightLayers:
     """A layer is a module without children. Any other weight stands alone, since its neighbours may be used far later.
 
     Args:

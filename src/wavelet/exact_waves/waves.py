@@ -30,7 +30,7 @@ from wavelet._utils.text.warnings import ExchangeWarning, users_frame, warn
 from wavelet.exact_waves import norms, rules  # noqa: F401  (the rules register themselves)
 from wavelet.exact_waves.arrival import Arrival, ArrivingGradient, gradient_behind, lost_update, undisturbed
 from wavelet.exact_waves.counts import WaveCounts
-from wavelet.exact_waves.layers import Layers
+from wavelet.exact_waves.layers import WeightLayers
 from wavelet.exact_waves.leaving import delivering_before_exit
 from wavelet.exact_waves.steps import obstacle_in, step_or_defer, with_groups
 from wavelet.exchange.errors import ExchangeError
@@ -63,7 +63,7 @@ class ExactWaves:
         self.counts = counts
         self._weights, self._peering, self._is_borrowed = weights, peering, is_borrowed
         self._ids = set(map(id, weights))
-        self._layers = Layers(weights, model)
+        self._layers = WeightLayers(weights, model)
         self._arrivals: list[Arrival] = []  # those of the last exchange that have not been finished
         self._nbytes = 0  # of the last exchange, until it has been counted
         self._has_met_forward = False  # whether a forward has begun since that exchange
