@@ -10,14 +10,14 @@ class WeightLayers:
 
     Args:
         weights: The parameters to which indexes refer.
-        model: The module that has them, or None if it is not known.
+        model: The module that has them.
     """
 
-    def __init__(self, weights: Sequence[Tensor], model: nn.Module | None) -> None:
+    def __init__(self, weights: Sequence[Tensor], model: nn.Module) -> None:
         self._weights = weights
         self._names: dict[int, str] = {}  # by the id of a weight
         self._layers: dict[int, str] = {}
-        for prefix, module in () if model is None else model.named_modules():
+        for prefix, module in model.named_modules():
             is_layer = not any(True for _ in module.children())
             is_container = isinstance(module, (nn.ParameterList, nn.ParameterDict))
             for name, weight in module.named_parameters(prefix, recurse=False):

@@ -48,7 +48,7 @@ class ExactWaves:
         weights: The model's parameters, to which the indexes of slots refer.
         counts: Where the steps count.
         is_borrowed: Whether the buckets are DDP's, so that a gradient which the script keeps needs a copy.
-        model: The module that has the weights. Without it, each weight counts as a layer.
+        model: The module that has the weights.
     """
 
     def __init__(
@@ -58,7 +58,7 @@ class ExactWaves:
         counts: WaveCounts,
         *,
         is_borrowed: bool,
-        model: nn.Module | None = None,
+        model: nn.Module,
     ) -> None:
         self.counts = counts
         self._weights, self._peering, self._is_borrowed = weights, peering, is_borrowed

@@ -121,7 +121,8 @@ class RankSync(ExchangeRuntime):
         from wavelet.exact_waves.waves import ExactWaves
 
         assert isinstance(self._exchange, AllReduceInHalves)
-        self.waves = ExactWaves(self._parameters, self._exchange.peering, WaveCounts(), is_borrowed=False)
+        peering, model = self._exchange.peering, self._model.module
+        self.waves = ExactWaves(self._parameters, peering, WaveCounts(), is_borrowed=False, model=model)
         return self.waves
 
     def begin(self, count: int, trained: Sequence[bool]) -> Count:
