@@ -197,7 +197,7 @@ def test_the_end_of_an_update_leaves_another_tools_patch_alone():
 
 def return_from_a_fork(rank, size):
     def leave_shards_behind():
-        kept.append(ExactWaves([], None, WaveCounts(), is_borrowed=False))  # as the withheld weights keep it
+        kept.append(ExactWaves([], None, WaveCounts(), is_borrowed=False, model=torch.nn.Module()))  # as weights do
         kept[0]._transfers.append(mock.Mock(wait=delivered.set))
 
     context, kept = multiprocessing.get_context("fork"), []

@@ -94,8 +94,8 @@ def as_if_not_compiling() -> Iterator[None]:
             else:
                 wrap_attribute(stack, torch.compiler, "_is_compiling_flag", lambda _: False)
         if torch._C._is_tracing():
-            stack.callback(torch._C._set_tracing_state, torch._C._get_tracing_state())
-            torch._C._set_tracing_state(None)
+            stack.callback(torch._C._set_tracing_state, torch._C._get_tracing_state())  # type: ignore[attr-defined]
+            torch._C._set_tracing_state(None)  # type: ignore[attr-defined]
         yield
 
 

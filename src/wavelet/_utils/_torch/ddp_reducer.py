@@ -152,7 +152,7 @@ def may_skip_gradients(wrapper: Any) -> bool:
 
 def is_kept_natively(gradient: Tensor) -> bool:
     """Whether more than Python and its parameter refers to a gradient, as a DLPack capsule does."""
-    return bool(gradient._use_count() > 2)  # type: ignore[attr-defined]
+    return bool(gradient._use_count() > 2)
 
 
 def has_foreign_view(wrapper: Any, buffer: Tensor, weights: Sequence[Tensor], num_own_views: int) -> bool:
@@ -162,7 +162,7 @@ def has_foreign_view(wrapper: Any, buffer: Tensor, weights: Sequence[Tensor], nu
     # The reducer has two views for each weight, of which one is the gradient. It has dropped those of a lazy bucket.
     is_lazy = getattr(wrapper, "lazy_bucket_allocation", False)
     num_views, num_holders = (len(views), 2) if is_lazy else (2 * len(weights), 3)
-    if any(view._use_count() > num_holders for view in views):  # type: ignore[attr-defined]
+    if any(view._use_count() > num_holders for view in views):
         return True
     return num_users_of_storage(buffer) != 1 + num_views + num_own_views
 
