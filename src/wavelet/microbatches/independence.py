@@ -120,7 +120,7 @@ def compare(
             run = partial(_run, forward, leaves, rehearsal, RandomState(device))
             together = run(whole)
             # The first forward may have set something up, such as a table of positions, which is no change.
-            modules, versions = Snapshot(module.named_modules()), list(map(version_of, module.parameters()))
+            modules, writes = Snapshot(module.named_modules()), _count_weight_writes(module, rehearsal)
             apart = [run(part) for part in parts]
             if rehearsal.has_communicated:
                 raise CannotSplit("the loss communicates with other ranks")
@@ -129,7 +129,7 @@ def compare(
                 raise CannotSplit("the forward counts across its samples, as experts with a capacity do")
             if change := next(modules.changed_buffers(waits=True), None):
                 raise CannotSplit(f"the forward changes {change.name.strip('.')!r}")
-            if versions != list(map(version_of, module.parameters())):
+            if writes != _count_weight_writes(module, rehearsal):
                 raise CannotSplit("the forward changes a parameter")
             changed = next((change.name.strip(".") for change in modules.changes(by_value=False)), "")
     except Exception as error:
@@ -137,7 +137,7 @@ def compare(
             raise
         first_line = str(error).partition("\n")[0]
         raise CannotSplit(f"a few samples by themselves raise {type(error).__name__} ({first_line})") from None
-    tolerance = _tolerance(together, device)
+    tolerance = tolerance_of(together.noise, device)
     weightings = _matching_weightings(together, apart, tolerance)
     results, counts = [trial.result for trial in apart], together.noise.counts
     return Comparison(weightings, together.result, results, tolerance, counts, together.is_serial, changed)
@@ -155,6 +155,11 @@ def results_of(forward: Forward, module: nn.Module, device: Device, samples: Seq
             reported = num_targets(loss, waits=True) if weight is None else weight
             results.append(Result(microbatch, loss.detach(), reported, outputs))
     return results
+
+
+def _count_weight_writes(module: nn.Module, rehearsal: Rehearsal) -> int:
+    """A version misses writes through ``.data`` and to a teacher, and the log those inside of torch's functions."""
+    return sum(map(version_of, module.parameters())) + rehearsal.writes.num_weight_writes
 
 
 def _run(
@@ -205,13 +210,14 @@ def project_rows(tensor: Tensor) -> Tensor:
         return rows @ coefficients.to(rows)
 
 
-def _tolerance(trial: _Trial, device: Device) -> float:
+def tolerance_of(noise: ConstantNoise, device: Device) -> float:
+    """Return the relative difference that is due to rounding in the operators that ``noise`` has seen."""
     is_cpu = device.device.type == "cpu"
-    if trial.noise.has_16_bits or (is_cpu and processor.current().rounds_any_float32()):
+    if noise.has_16_bits or (is_cpu and processor.current().rounds_any_float32()):
         return TOLERANCE_IN_16_BITS
     if not is_cpu:
         return TOLERANCE_ON_GPU
-    return _TOLERANCE_WITH_KINKS if trial.noise.has_kinks else TOLERANCE
+    return _TOLERANCE_WITH_KINKS if noise.has_kinks else TOLERANCE
 
 
 def _matching_weightings(whole: _Trial, parts: Sequence[_Trial], tolerance: float) -> list[str]:
@@ -226,8 +232,8 @@ def _matching_weightings(whole: _Trial, parts: Sequence[_Trial], tolerance: floa
         counted = [(part, share) for part, share in zip(parts, shares, strict=True) if share]
         losses = [share * part.result.loss.double().cpu().reshape(1) for part, share in counted]
         differences[weighting] = max(
-            _difference(whole.gradient, [share * part.gradient for part, share in counted]),
-            _difference(torch.tensor([loss], device="cpu", dtype=torch.float64), losses),
+            relative_difference(whole.gradient, [share * part.gradient for part, share in counted]),
+            relative_difference(torch.tensor([loss], device="cpu", dtype=torch.float64), losses),
         )
     least = min(differences.values())
     if least > tolerance:
@@ -236,7 +242,7 @@ def _matching_weightings(whole: _Trial, parts: Sequence[_Trial], tolerance: floa
     return [weighting for weighting, difference in differences.items() if difference <= limit]
 
 
-def _difference(total: Tensor, terms: Sequence[Tensor]) -> float:
+def relative_difference(total: Tensor, terms: Sequence[Tensor]) -> float:
     """Return how far the terms' sum is from ``total``, relative to the largest, since terms may cancel."""
     size = max(float(tensor.norm()) for tensor in (total, *terms))
     distance = float((torch.stack(list(terms)).sum(0) - total).norm().nan_to_num(torch.inf, torch.inf))

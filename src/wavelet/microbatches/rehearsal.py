@@ -1,7 +1,8 @@
 """Rehearsals: calls of the user's code for a check or a memory measurement, which train nothing.
 
-A rehearsal restores the model's modules, the buffers of any other module that it calls, and the random state. It leaves
-the gradients and the other ranks alone. It does not restore the values of parameters, or anything outside the modules.
+A rehearsal restores the model's modules, the buffers of any other module that it calls, each tensor that it writes to,
+and the random state. It leaves the gradients and the other ranks alone. It does not restore Python's variables and
+containers outside the model.
 """
 
 import time
@@ -24,6 +25,7 @@ from wavelet._utils.attributes import replaced_attributes
 from wavelet._utils.phases import Phase, in_phase
 from wavelet.batch.rows import CannotSplit
 from wavelet.devices.device import Device, RandomState
+from wavelet.microbatches.write_log import WriteLog
 from wavelet.model.module_contents import Withheld
 from wavelet.model.snapshot import Snapshot
 
@@ -65,10 +67,18 @@ class RehearsalClock:
 
 
 class Rehearsal(ExitStack):
-    """A context manager around one rehearsal. Each parameter of ``module`` begins without a gradient or its hooks."""
+    """A context manager around one rehearsal. Each parameter of ``module`` begins without a gradient or its hooks.
 
-    def __init__(self, module: nn.Module, device: Device) -> None:
+    Args:
+        watches: Whether to notice writes, which takes a function mode.
+
+    Attributes:
+        writes: The log of the writes that no snapshot of the module undoes.
+    """
+
+    def __init__(self, module: nn.Module, device: Device, *, watches: bool = True) -> None:
         super().__init__()
+        self._watches = watches
         self._module = module
         self._device = device
         self._shielded: set[int] = set()
@@ -78,7 +88,10 @@ class Rehearsal(ExitStack):
     def __enter__(self) -> Rehearsal:
         self.enter_context(noticing_other_threads())  # a generator that a loader's thread draws from is not rewound
         self.callback(RandomState(self._device).restore)
-        self.callback(Snapshot(self._module.named_modules()).restore)
+        snapshot = Snapshot(self._module.named_modules())
+        self.callback(snapshot.restore)
+        self.writes = WriteLog(snapshot.copied)
+        self.callback(self.writes.undo)
         self.enter_context(noticing_module_calls(self._restore_buffers_later))
         self.callback(clear_cached_weights)
         self.shield(self._module.parameters())
@@ -88,6 +101,8 @@ class Rehearsal(ExitStack):
         if has_other_ranks():  # which may not be rehearsing
             self.enter_context(noticing_ddp_calls(_refuse_ddp))
             self.enter_context(self._collectives)
+        if self._watches:
+            self.enter_context(self.writes)
         return self
 
     @property

@@ -199,6 +199,11 @@ class Snapshot:
                     yield from _instances_in(f"{path}.{name}" if path else name, value, kind)
 
     @property
+    def copied(self) -> list[Tensor]:
+        """The tensors whose values `restore` brings back."""
+        return [captured.tensor for captured in self._copied]
+
+    @property
     def _tensors(self) -> list[_CapturedTensor]:
         return self._copied + self._uncopied
 

@@ -5,8 +5,9 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.nn import functional as F
 
-from wavelet._utils._torch.tensors import has_storage
+from wavelet._utils._torch.tensors import has_storage, is_operator, mutable_arguments
 
 _AUGMENTED = (
     *("setitem", "iadd", "isub", "imul", "itruediv", "idiv", "ifloordiv", "imod", "ipow"),
@@ -34,11 +35,25 @@ def is_write(func: Any, kwargs: dict[str, Any]) -> bool:
 
 
 def written_by(func: Any, args: Any, kwargs: dict[str, Any]) -> list[Tensor]:
-    """Return the dense tensors that a call is about to write to."""
+    """Return the dense tensors among the `targets_of` a call."""
+    return list(filter(has_own_storage, targets_of(func, args, kwargs)))
+
+
+def targets_of(func: Any, args: Any, kwargs: dict[str, Any]) -> list[Any]:
+    """Return the arguments that a call is about to write to, as its name or its options say."""
     targets = [*as_sequence(kwargs.get("out"))]
     if func in WRITERS or kwargs.get("inplace"):
         targets += as_sequence(args[0] if args else kwargs.get("tensor"))  # ``nn.init`` passes its tensor by name
-    return list(filter(has_own_storage, targets))
+    return targets
+
+
+def implicitly_written(func: Any, args: Any, kwargs: dict[str, Any]) -> list[Any]:
+    """Return the running statistics that a norm updates, or what an operator of ``torch.ops`` may write to."""
+    if func is F.batch_norm:
+        return list(args[1:3]) if kwargs["training"] else []
+    if func is F.instance_norm:
+        return [kwargs["running_mean"], kwargs["running_var"]] if kwargs["use_input_stats"] else []
+    return mutable_arguments(func, args, kwargs) if is_operator(func) else []
 
 
 def has_own_storage(value: Any) -> bool:

@@ -67,14 +67,14 @@ MUTANTS = [
     Mutant(
         "check-gradient",
         INDEPENDENCE,
-        "_difference(whole.gradient, [share * part.gradient for part, share in counted]),",
+        "relative_difference(whole.gradient, [share * part.gradient for part, share in counted]),",
         "0.0,",
         f"{CHECK}::test_the_check_keeps_the_batch_whole[gradient]",
     ),
     Mutant(
         "check-value",
         INDEPENDENCE,
-        '_difference(torch.tensor([loss], device="cpu", dtype=torch.float64), losses),',
+        'relative_difference(torch.tensor([loss], device="cpu", dtype=torch.float64), losses),',
         "0.0,",
         f"{CHECK}::test_the_check_keeps_the_batch_whole[value]",
     ),
@@ -186,7 +186,7 @@ MUTANTS = [
     Mutant(
         "rehearsal-modules",
         REHEARSAL,
-        "self.callback(Snapshot(self._module.named_modules()).restore)",
+        "self.callback(snapshot.restore)",
         "pass",
         f"{CHECK}::test_the_check_leaves_the_modules_as_they_were",
     ),

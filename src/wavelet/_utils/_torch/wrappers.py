@@ -3,6 +3,8 @@
 ``wrapper`` is always a ``DistributedDataParallel`` module.
 """
 
+import sys
+import traceback
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
@@ -51,6 +53,12 @@ def pass_through_ddp(wrapper: Any, loss: Tensor) -> Tensor:
         wrapper._pre_forward(loss)
     passed: Tensor = wrapper._post_forward(loss)
     return passed
+
+
+def is_called_by_fsdp() -> bool:
+    """Whether this thread is in one of FSDP2's hooks. They run before and after a unit's forward, and not around it."""
+    modules = (str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(sys._getframe()))
+    return any(name.startswith("torch.distributed.fsdp._fully_shard") for name in modules)
 
 
 def reduces_each_backward(model: nn.Module) -> bool:

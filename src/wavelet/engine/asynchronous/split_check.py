@@ -24,6 +24,7 @@ from wavelet.microbatches.independence import Comparison, Coupled, compare
 from wavelet.microbatches.merging import joined
 from wavelet.microbatches.microbatch import Microbatch
 from wavelet.microbatches.weighting import SUM
+from wavelet.microbatches.write_log import WriteLog
 from wavelet.model.loss import split_result
 from wavelet.tape.entry.scopes import leave_alone, on_this_thread
 from wavelet.waves.memory.edges import is_watched
@@ -162,8 +163,8 @@ def _single_outputs(outputs: list[Mapping[str, Any]], halves: list[Part]) -> fro
 
 @contextmanager
 def _copied(model: nn.Module, options: Options, device: Device) -> Iterator[Replica]:
-    """Yield a copy of the model for a check. The random state is restored afterwards."""
-    random_state = RandomState(device)
+    """Yield a copy of the model for a check. The random state and the tensors that it writes to are restored."""
+    random_state, writes = RandomState(device), WriteLog()
     try:
         with eager(), on_this_thread(leave_alone):  # compiling would take longer than the whole check
             replica = make_replicas(model, 1, options.replicate)[0]
@@ -172,8 +173,10 @@ def _copied(model: nn.Module, options: Options, device: Device) -> Iterator[Repl
             for module in replica.model.modules():
                 if is_watched(module):  # so would the gates of a plan
                     del module.forward
-            yield replica
+            with writes:
+                yield replica
     finally:
+        writes.undo()
         random_state.restore()
 
 

@@ -135,12 +135,15 @@ class Model:
         """Return why no forward may run beside a backward, or an empty string."""
         if self.communicates:
             return f"{'DistributedDataParallel' if self.wrappers else 'the model'} communicates during the backward"
-        # The function mode that protects the backward would compile the model again, or take it off its fused path.
+        return self.against_function_modes() or self.needs_own_backward()  # such a mode protects the backward
+
+    def against_function_modes(self) -> str:
+        """Return why a function mode would change how the model runs, or an empty string."""
         if self.is_compiled():
             return "the model is compiled"
         if not all(encoder.training for encoder in self.tree.of_kind(nn.TransformerEncoder)):
             return "an nn.TransformerEncoder in evaluation mode takes torch's own fused path"
-        return self.needs_own_backward()
+        return ""
 
     def needs_own_backward(self) -> str:
         """Return a reason besides communication why the model needs the plain loop's backward, or an empty string."""

@@ -24,9 +24,9 @@ from torch.overrides import TorchFunctionMode
 from wavelet._utils._torch.ambient import Bystander
 from wavelet._utils._torch.dropped_arguments import with_dropped_arguments
 from wavelet._utils._torch.interception import without_modes
-from wavelet._utils._torch.tensors import is_operator, mutable_arguments
+from wavelet._utils._torch.tensors import is_operator
 from wavelet.model.graph import SavedByNode
-from wavelet.model.writes import has_own_storage, is_write, written_by
+from wavelet.model.writes import has_own_storage, implicitly_written, is_write, written_by
 
 _ALWAYS = frozenset(
     {
@@ -95,7 +95,7 @@ class Hazards(TorchFunctionMode, Bystander):
         elif is_write(func, kwargs):
             written = written_by(func, args, kwargs)
         elif func in _NORMS or is_operator(func):
-            written = _implicitly_written(func, args, kwargs)
+            written = implicitly_written(func, args, kwargs)
         else:
             return False
         with without_modes():
@@ -110,12 +110,3 @@ def _is_own(hook: Callable[..., Any]) -> bool:
 
 def _storages_of(tensors: Iterable[Tensor]) -> set[torch.UntypedStorage]:
     return {tensor.untyped_storage() for tensor in tensors if has_own_storage(tensor)}
-
-
-def _implicitly_written(func: Any, args: Any, kwargs: dict[str, Any]) -> list[Any]:
-    """Return the running statistics that one of `_NORMS` updates, or what an operator of ``torch.ops`` may write to."""
-    if func is F.batch_norm:
-        return list(args[1:3]) if kwargs["training"] else []
-    if func is F.instance_norm:
-        return [kwargs["running_mean"], kwargs["running_var"]] if kwargs["use_input_stats"] else []
-    return mutable_arguments(func, args, kwargs)

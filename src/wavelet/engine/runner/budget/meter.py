@@ -31,6 +31,7 @@ from wavelet.engine.runner.inside.modules import InsideModules, PlanAgain
 from wavelet.engine.runner.loss import run_loss
 from wavelet.engine.runner.model import Model
 from wavelet.microbatches.rehearsal import CallsOtherDdp, DroppedActivations, Rehearsal, RehearsalClock
+from wavelet.microbatches.write_log import Written
 from wavelet.model.graph import Graph
 from wavelet.tape.forward import Switches
 from wavelet.tape.savings import Savings
@@ -68,6 +69,8 @@ class Meter:
     Attributes:
         keeps_caches: Whether recomputed blocks keep what they add to key-value caches, since something reads it.
         communicates: Whether a measured forward or backward has called a collective.
+        writes: Whether the loss has written to a tensor that no snapshot of the model restores, such as a weight.
+        written_weights: The names of the model's parameters among those tensors.
     """
 
     def __init__(
@@ -83,9 +86,19 @@ class Meter:
         self._has_failed = False
         self.keeps_caches = False
         self.communicates = False
+        self.writes = False
+        self.written_weights: set[str] = set()
+        self._written = Written()
 
     def recomputing(self, blocks: Sequence[nn.Module]) -> AbstractContextManager[None]:
-        """Surround a forward in which these blocks are recomputed."""
+        """Surround a forward in which these blocks are recomputed, except those whose weights the loss writes to.
+
+        A second forward would find other weights than the first, and might write to them again.
+        """
+        if self.written_weights:
+            named = self._model.module.named_parameters()
+            written = {id(weight) for name, weight in named if name in self.written_weights}
+            blocks = [block for block in blocks if written.isdisjoint(map(id, block.parameters()))]
         return recomputing(blocks, keeps_caches=self.keeps_caches)
 
     def activation_bytes(self, batch: Any, recomputed: Sequence[nn.Module]) -> int:
@@ -98,6 +111,7 @@ class Meter:
 
     def measure(self, footprint: Footprint, step: MeasuredStep, threads: int) -> None:
         """Measure a microbatch with the real run's number of intra-op threads, and add the result to ``footprint``."""
+        self._find_hidden_writes(step, None)
         _padded_if_possible(step, partial(self._measure_blocks, footprint, threads=threads))
 
     def measure_whole(self, step: MeasuredStep, inside: InsideModules | None) -> BlockBytes | None:
@@ -112,6 +126,7 @@ class Meter:
             held where a module would run its microbatches. The result is None if the batch must be measured again,
             because ``inside`` has asked for a new plan, or has run a check whose memory is part of the measurement.
         """
+        self._find_hidden_writes(step, inside)
         return _padded_if_possible(step, partial(self._measure_whole, inside=inside))
 
     def imitated_loss(self, batch: Any, inside: InsideModules) -> torch.Tensor | None:
@@ -121,16 +136,27 @@ class Meter:
                 return run_loss(self._model, self._options, move(batch, None, copy=True))[0].detach()
         return None
 
+    def _find_hidden_writes(self, step: MeasuredStep, inside: InsideModules | None) -> None:
+        """Watch a forward for writes, if the measurement that follows cannot be watched."""
+        if not self._model.against_function_modes():
+            return
+        with suppress(Exception):  # the measurement meets the same error
+            if inside is None:
+                self.activation_bytes(step.batch, ())
+            else:
+                self.imitated_loss(step.batch, replace(inside, stand_in=lambda: None, may_stop=True))
+
     def _measure_whole(self, step: MeasuredStep, inside: InsideModules | None) -> BlockBytes | None:
-        batch = move(step.batch, None, copy=True)
         heap = record_heap(self._model.device)
         # This copy of ``inside`` takes a memory reading in place of each module's microbatches, and stops at a failure.
         imitation = inside and replace(inside, stand_in=partial(heap.mark, _IN_MODULE), may_stop=True)
-        with self._rehearsal(step.switches, has_gradients=True) as rehearsal, suppress(PlanAgain), heap:
-            with self.recomputing(step.recomputed), imitation.forward() if imitation else nullcontext():
-                loss, *_ = run_loss(self._model, self._options, batch)
-            outside_heap = NODE_BYTES * len(Graph(loss).nodes) + _bytes_in(batch)
-            self._backward(loss, rehearsal, Watcher(), direct=step.direct)
+        with self._rehearsal(step.switches, is_measured=True) as rehearsal:
+            batch = move(step.batch, None, copy=True)
+            with suppress(PlanAgain), heap:
+                with self.recomputing(step.recomputed), imitation.forward() if imitation else nullcontext():
+                    loss, *_ = run_loss(self._model, self._options, batch)
+                outside_heap = NODE_BYTES * len(Graph(loss).nodes) + _bytes_in(batch)
+                self._backward(loss, rehearsal, Watcher(), direct=step.direct)
         self._device.give_back()
         if imitation is not None and imitation.has_learned:
             return None
@@ -171,9 +197,9 @@ class Meter:
     ) -> dict[str, int]:
         """Run a step inside ``recording``. If it ``counts_calls``, return how often each module was called."""
         module = self._model.module
-        batch = move(step.batch, None, copy=True)
         switches = step.switches if footprint.blocks else None  # the blocks are found in the model as it is written
-        with self._rehearsal(switches, has_gradients=True) as rehearsal:
+        with self._rehearsal(switches, is_measured=True) as rehearsal:
+            batch = move(step.batch, None, copy=True)
             rehearsal.enter_context(recording)
             edges = BlockEdges(module, footprint.blocks or (None,), () if counts_calls else None)
             rehearsal.callback(edges.remove)
@@ -194,23 +220,32 @@ class Meter:
             Backward(loss, graph, accumulation, ordered=False, direct=direct, on_complete=on_complete).run()
 
     @contextmanager
-    def _rehearsal(self, switches: Switches | None, *, has_gradients: bool = False) -> Iterator[Rehearsal]:
+    def _rehearsal(self, switches: Switches | None, *, is_measured: bool = False) -> Iterator[Rehearsal]:
         if self._has_failed:  # a forward that has raised may have left its activations in a reference cycle
             gc.collect()
         self._has_failed = True
+        watches = not (is_measured and self._model.against_function_modes())
         with (
             self._clock.timing(Phase.MEASURING),
-            Rehearsal(self._model.module, self._device) as rehearsal,
+            Rehearsal(self._model.module, self._device, watches=watches) as rehearsal,
             self._fast_path.scope(switches, Savings()),
         ):
+            rehearsal.writes.expect(self._written)
+            rehearsal.callback(self._note_writes, rehearsal.writes.written)
             if self._model.is_sharded:
                 rehearsal.callback(abandon_forward, self._model.module)
             rehearsal.shield(self._model.parameters)
-            for parameter in self._model.parameters if has_gradients else ():
+            for parameter in self._model.parameters if is_measured else ():
                 parameter.grad = torch.zeros_like(parameter) if parameter.requires_grad else None
             yield rehearsal
         self._has_failed = False
         self.communicates |= rehearsal.has_communicated
+
+    def _note_writes(self, written: Written) -> None:
+        if written:
+            self.writes = True
+            self._written.update(written)
+            self.written_weights |= {name for name, each in self._model.module.named_parameters() if each in written}
 
 
 def may_be_due_to_samples(error: Exception) -> bool:

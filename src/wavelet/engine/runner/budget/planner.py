@@ -137,6 +137,8 @@ class BudgetPlanner:
             "inside": self.inside.state_dict(),
             "keeps_caches": self.meter.keeps_caches,
             "plain_loop": self._plain_loop.state_dict(),
+            "writes": self.meter.writes,
+            "written_weights": sorted(self.meter.written_weights),
         }
         return {**self.room.state_dict(), "measurements": measurements}
 
@@ -149,11 +151,13 @@ class BudgetPlanner:
         self._plain_loop.load_state_dict(measured["plain_loop"])
         self.inside.load_state_dict(measured["inside"])
         self.meter.keeps_caches = measured["keeps_caches"]
+        self.meter.writes = measured.get("writes", False)  # 0.9.0 did not look for writes
+        self.meter.written_weights = set(measured.get("written_weights", ()))
 
     @property
     def _may_stop(self) -> bool:
-        """Whether this rank can begin a batch again by itself, without putting the ranks' collectives out of step."""
-        return not self._model.communicates and not self.meter.communicates
+        """Whether a batch can begin again, without putting the ranks' collectives out of step or repeating a write."""
+        return not (self._model.communicates or self.meter.communicates or self.meter.writes)
 
     def _keep_caches(self) -> bool:
         """Plan from now on without dropping key-value caches, or return False if they were kept already."""
