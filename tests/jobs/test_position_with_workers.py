@@ -1,12 +1,15 @@
-"""A loader with persistent workers resumes in the order of a run that never stopped."""
+"""A loader with persistent workers resumes with the order and the random numbers of a run that never stopped."""
 
 import itertools
+import random
 import sys
 
+import numpy
 import pytest
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
+import wavelet
 from wavelet.jobs.job import set_seeds
 from wavelet.jobs.position import LoaderPosition
 
@@ -117,9 +120,88 @@ def test_persistent_workers_go_on_after_the_last_epoch():
     assert [batch.tolist() for batch in again] == whole
 
 
-def test_persistent_workers_that_draw_keep_the_order_and_get_a_warning():
-    state, _, rest = saved_and_rest(with_persistent_workers(Jittered()), 8)
-    again = LoaderPosition(with_persistent_workers(Jittered()), epochs=3)
+class Drawing:
+    """Each sample has a number from each global generator, and one that follows from its worker's seed."""
+
+    def __len__(self):
+        return 16
+
+    def __getitem__(self, index):
+        drawn = torch.rand(()).item(), numpy.random.randn(), random.random()
+        return torch.tensor([index, *drawn, get_worker_info().seed % 1000])
+
+
+class DrawingStream(IterableDataset):
+    """Shuffles when a pass begins, and not only when its first sample is read."""
+
+    def __iter__(self):
+        return map(Drawing().__getitem__, random.sample(range(8), 8))
+
+
+class BeginningLate(DataLoader):
+    def __iter__(self):
+        yield from super().__iter__()
+
+
+def drawing_loader(kind=DataLoader, data=Drawing, **options):
+    options = {"num_workers": 2, "shuffle": data is Drawing, "multiprocessing_context": "fork", **options}
+    return kind(data(), 4, persistent_workers=True, **options)
+
+
+DRAWING = {
+    "samples": drawing_loader,
+    "own generator": lambda: drawing_loader(generator=torch.Generator().manual_seed(1)),
+    "stream": lambda: drawing_loader(data=DrawingStream),
+    "late": lambda: drawing_loader(BeginningLate),
+}
+
+
+def plain_batches(make, epochs=3):
+    set_seeds(0)
+    loader = make()
+    return [batch.tolist() for _ in range(epochs) for batch in loader]
+
+
+@pytest.mark.filterwarnings("error::wavelet.CheckpointWarning")
+@pytest.mark.parametrize("case", DRAWING)
+def test_resumed_workers_draw_the_numbers_of_the_plain_loop(case, tmp_path):
+    """The run stops in the first epoch, at its end, twice in the second, and in the third."""
+    wanted, found = plain_batches(DRAWING[case]), []
+    for number, count in enumerate([2, 2, 1, 2, 3, 2]):
+        set_seeds(number)
+        position = LoaderPosition(DRAWING[case](), epochs=3)
+        with wavelet.Checkpoints(tmp_path) as checkpoints:
+            if number:
+                random_state = checkpoints.load(batches=position).values["random"]
+                torch.set_rng_state(random_state)
+            found += [batch.tolist() for batch in itertools.islice(position, count)]
+            checkpoints.save(len(found), batches=position, random=torch.get_rng_state())
+    assert found == wanted
+
+
+@pytest.mark.parametrize("case", ["samples", "stream"])
+def test_workers_draw_the_same_numbers_when_a_finished_run_gets_more_epochs(case):
+    wanted, found, state = plain_batches(DRAWING[case]), [], None
+    set_seeds(0)
+    for epochs in (1, 2, 2, 3):  # one of these runs has nothing to do
+        position = LoaderPosition(DRAWING[case](), epochs)
+        if state is not None:
+            position.load_state_dict(state)
+        found += [batch.tolist() for batch in position]
+        state = position.state_dict()
+    assert found == wanted
+
+
+@pytest.mark.filterwarnings("ignore::wavelet.CheckpointWarning")
+@pytest.mark.parametrize("change", ["another number of workers", "saved by 0.9.0"])
+def test_workers_whose_states_are_unknown_keep_the_order_and_draw_new_numbers(change):
+    set_seeds(0)
+    state, random_state, rest = saved_and_rest(drawing_loader(), 5)
+    if change == "saved by 0.9.0":
+        del state["workers"], state["seeding"]
+    again = LoaderPosition(drawing_loader(num_workers=2 if "workers" not in state else 1), epochs=3)
     again.load_state_dict(state)
-    with pytest.warns(UserWarning, match="random state of its persistent workers"):
-        assert next(again)[:, 0].tolist() == [sample[0] for sample in rest[0]]
+    torch.set_rng_state(random_state)
+    found, first_epoch = torch.cat(list(again)), torch.tensor(plain_batches(drawing_loader, epochs=1))
+    assert found[:, 0].tolist() == [sample[0] for batch in rest for sample in batch]
+    assert not torch.isin(found[:, 1], first_epoch[..., 1]).any()

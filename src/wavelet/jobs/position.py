@@ -1,7 +1,8 @@
 """Iterates over any data loader with a position that can be saved and restored."""
 
 from collections.abc import Iterable, Iterator
-from itertools import chain
+from functools import partial
+from itertools import chain, islice
 from typing import Any
 
 import torch
@@ -15,13 +16,12 @@ from wavelet.devices.fingerprint import fingerprints
 from wavelet.jobs.batches import num_ranks
 from wavelet.jobs.job import kept_random_state
 
+_WorkerStates = list[dict[str, Any]]
+"""The random state of each persistent worker."""
 _CHANGED_BATCHES_WARNING = (
-    "the loader gives other batches in this pass than when the run was saved, so some samples come twice and others "
-    "not at all: let its data set shuffle a copy and not itself, or give the loader a state_dict."
-)
-_CHANGED_DRAWS_WARNING = (
-    "the loader gives other batches in this pass than when the run was saved, and the random state of its persistent "
-    "workers cannot be restored: if they draw random numbers, set persistent_workers=False for an exact resumption."
+    "the loader gives other batches in this pass than when the run was saved, so samples may come twice, never, or "
+    "with other random numbers: let its data set shuffle a copy and not itself, and draw from the global generators, "
+    "or give the loader a state_dict."
 )
 
 
@@ -30,12 +30,12 @@ class LoaderPosition[Batch](Iterator[Batch]):
 
     A loader with ``state_dict`` and ``load_state_dict``, such as torchdata's ``StatefulDataLoader``, keeps its own
     position. Any other loader is replayed: the random generators are reset to the start of the epoch, the consumed
-    batches are read and discarded, and the generators are restored.
+    batches are read and discarded, and the generators are restored. Persistent workers get back the seeds and the
+    global generators that they had.
 
-    Replay is exact for a list, for a ``DataLoader`` (unless persistent workers draw random numbers), and for any loader
-    that draws its order at the start of an epoch from the global generators or from its ``generator``. A loader that
-    shuffles between batches, or a dataset that shuffles in place, needs its own state. Replay warns if the epoch's
-    first batch has changed.
+    Replay is exact for a list, for a ``DataLoader``, and for any loader that draws its order at the start of an epoch
+    from the global generators or from its ``generator``. A loader that shuffles between batches needs its own state, as
+    does a dataset that shuffles in place or has its own generator. Replay warns if the epoch's first batch has changed.
 
     Before each epoch, ``set_epoch`` is called on the loader or its samplers if they have it.
 
@@ -63,6 +63,9 @@ class LoaderPosition[Batch](Iterator[Batch]):
         self._start: RandomState | None = None  # the global random state at the start of the epoch
         self._drawn: list[Tensor] = []  # the states of the loader's generators at the start of the epoch
         self._had_workers = False  # whether persistent workers were running at the start of the epoch
+        self._seeding: dict[str, Any] | None = None  # the generators' states from which those workers drew their seeds
+        self._in_workers: _WorkerStates = []  # their random states at the start of the epoch
+        self._for_workers: _WorkerStates = []  # the loaded ones, until a pass has begun with them
         self._first: list[int] | None = None  # fingerprints of the epoch's first batch
         self._loaded: dict[str, Any] | None = None
 
@@ -73,7 +76,7 @@ class LoaderPosition[Batch](Iterator[Batch]):
                 self._set_epoch()
                 self._start, self._drawn = RandomState(), self._generator_states()
                 self._had_workers = persistent_workers.are_running(self._loader)
-                self._pass = iter(self._loader)
+                self._pass = self._begin_pass()
             try:
                 batch = next(self._pass)
             except StopIteration:
@@ -114,6 +117,8 @@ class LoaderPosition[Batch](Iterator[Batch]):
             "generators": self._drawn if has_begun else self._generator_states(),
             "start": self._start.state_dict() if has_begun and self._start is not None else None,
             "had_workers": self._had_workers if has_begun else persistent_workers.are_running(self._loader),
+            "seeding": self._seeding,
+            "workers": self._in_workers if has_begun else self._for_workers or self._worker_states(),
             "first": self._first if has_begun and self.num_batches else None,
             "loader": self._loader.state_dict() if has_begun and self._keeps_position() else None,
         }
@@ -141,11 +146,8 @@ class LoaderPosition[Batch](Iterator[Batch]):
 
     def _go_to(self, state: dict[str, Any]) -> None:
         self._had_workers = state.get("had_workers", self.epoch > 0)  # an earlier version did not save it
-        if persistent_workers.is_persistent(self._loader) and not self._keeps_position():
-            # Workers take their seed from the loader's generator when they start. Unless that is restored first, they
-            # repeat the first epoch's random numbers. Starting them advances it, so it is restored again below.
-            self._restore_generators(state)
-            self._restore_workers()
+        if self._replays_workers():
+            self._restore_workers(state)
         self._restore_generators(state)
         self._drawn = self._generator_states()
         self._num_samples = state.get("num_samples", 0)  # an earlier version did not save it
@@ -162,7 +164,7 @@ class LoaderPosition[Batch](Iterator[Batch]):
                 self._pass = iter(self._loader)
                 return
             self._start.restore()
-            self._pass = iter(self._loader)
+            self._pass = self._begin_pass()
             if world_size_changed:
                 self._pass_over(self._num_samples * state["num_ranks"] // num_ranks())
                 return
@@ -174,20 +176,50 @@ class LoaderPosition[Batch](Iterator[Batch]):
                         "give the loader of the run that was saved."
                     )
                 if number == 0 and self._first not in (None, _fingerprints(batch)):
-                    is_persistent = persistent_workers.is_persistent(self._loader)
-                    warn(_CHANGED_DRAWS_WARNING if is_persistent else _CHANGED_BATCHES_WARNING, CheckpointWarning)
+                    warn(_CHANGED_BATCHES_WARNING, CheckpointWarning)
+
+    def _begin_pass(self) -> Iterator[Batch]:
+        """Begin an epoch. Persistent workers take any loaded random states, and report those that they begin with."""
+        if not self._replays_workers():
+            return iter(self._loader)
+        if not self._had_workers:
+            self._seeding = {"start": RandomState().state_dict(), "generators": self._drawn}
+        exchange, self._for_workers = partial(_exchange_random_state, self._for_workers), []
+        with persistent_workers.calling_at_next_pass(self._loader, exchange) as states:
+            batches = iter(self._loader)
+            first = list(islice(batches, 1))  # a subclass whose ``__iter__`` is a generator begins only now
+        self._in_workers = [states[worker] for worker in sorted(states)]
+        return chain(first, batches)
+
+    def _worker_states(self) -> _WorkerStates:
+        """Ask the workers for their random states between two epochs."""
+        if not self._replays_workers():
+            return []
+        states = persistent_workers.call(self._loader, partial(_exchange_random_state, []))
+        return [states[worker] for worker in sorted(states)]
+
+    def _replays_workers(self) -> bool:
+        return persistent_workers.is_persistent(self._loader) and not self._keeps_position()
 
     def _restore_generators(self, state: dict[str, Any]) -> None:
         for generator, drawn in zip(self._generators(), state.get("generators", ()), strict=False):
             generator.set_state(drawn)
 
-    def _restore_workers(self) -> None:
+    def _restore_workers(self, state: dict[str, Any]) -> None:
         """Have persistent workers run if they did at the start of the saved epoch, whose order depends on that."""
-        if self._had_workers:
-            with kept_random_state():
-                persistent_workers.start(self._loader)
-        else:
-            persistent_workers.stop(self._loader)
+        persistent_workers.stop(self._loader)
+        self._for_workers = []
+        if not self._had_workers:
+            return
+        saved = state.get("workers", [])
+        are_the_same = state["num_ranks"] == num_ranks() and len(saved) == getattr(self._loader, "num_workers", 0)
+        self._seeding, self._for_workers = (state.get("seeding"), saved) if are_the_same else (None, [])
+        with kept_random_state():
+            # Other workers than the saved ones get a new seed, or they would repeat the first epoch's draws.
+            self._restore_generators(self._seeding or state)
+            if self._seeding is not None:
+                _restore_random_state(self._seeding["start"])
+            persistent_workers.start(self._loader)
 
     def _pass_over(self, seen: int) -> None:
         """Skip as many of the epoch's first batches as together hold at most ``seen`` samples."""
@@ -225,6 +257,19 @@ class LoaderPosition[Batch](Iterator[Batch]):
 
     def _generator_states(self) -> list[Tensor]:
         return [generator.get_state() for generator in self._generators()]
+
+
+def _exchange_random_state(loaded: _WorkerStates, worker: int) -> dict[str, Any]:
+    """In a worker, restore its loaded random state if there is one, and return its state."""
+    if loaded:
+        _restore_random_state(loaded[worker])
+    return RandomState().state_dict()
+
+
+def _restore_random_state(state: dict[str, Any]) -> None:
+    random_state = RandomState()
+    random_state.load_state_dict(state)
+    random_state.restore()
 
 
 def _fingerprints(batch: Any) -> list[int]:
