@@ -109,6 +109,25 @@ def test_workers_are_forked_after_the_process_has_made_a_lock(write):
     assert multiprocessing.get_start_method() == "fork"
 
 
+@pytest.mark.parametrize(
+    "text", ["{}\njob = small", "def job():\n    {}\n    return small()"], ids=["file", "function"]
+)
+def test_a_file_that_chooses_a_start_method_can_be_loaded_again(write, text):
+    """``wavelet advise`` loads a job for each thing that it tries."""
+    path = write(f"{SMALL}import multiprocessing\n" + text.format("multiprocessing.set_start_method('spawn')"))
+    for _ in range(3):
+        load(path)
+        assert multiprocessing.get_start_method() == "spawn"
+
+
+def test_the_start_method_of_the_calling_program_stays(write):
+    load(write(f"{SMALL}job = small"))
+    multiprocessing.set_start_method("spawn")
+    for _ in range(2):
+        load(write(f"{SMALL}job = small"))
+    assert multiprocessing.get_start_method() == "spawn"
+
+
 WITH_SPAWNED_WORKER = """
 import dataclasses
 

@@ -30,6 +30,8 @@ from wavelet.jobs.suite import named_job
 
 _job_modules: WeakSet[ModuleType] = WeakSet()
 """The job files that have been run. A later one may take the name of one of these, but of no other module."""
+_start_methods_of_jobs: set[str] = set()
+"""The start method that the last job file has chosen, if any."""
 
 
 def built_in(name: str) -> Callable[..., Job]:
@@ -92,11 +94,12 @@ def _from_code(spec: str, seed: int, batch_size: int | None) -> Job:
         function = built_in(spec)
         return function(**_arguments(function, spec, seed, batch_size))
     path, name = _split(spec)
-    function, what = _find(path, name), f"{name}() in {path}"
-    arguments = _arguments(function, what, seed, batch_size)
-    set_seeds(seed)
-    with _blaming(path):
-        job = function(**arguments)
+    with _choosing_start_method():
+        function, what = _find(path, name), f"{name}() in {path}"
+        arguments = _arguments(function, what, seed, batch_size)
+        set_seeds(seed)
+        with _blaming(path):
+            job = function(**arguments)
     if not isinstance(job, Job):
         raise ValueError(f"{what} returned an object of type {type(job).__name__}: let it return a wavelet.Job.")
     if not any(module.training for module in job.model.modules()):
@@ -147,7 +150,6 @@ def _run(path: Path) -> ModuleType:
     module = module_from_spec(spec)
     sys.modules[spec.name] = module  # dataclasses and pickle look up a class's module by name
     _job_modules.add(module)
-    _fork_by_default()
     with _blaming(path):
         spec.loader.exec_module(module)
     return module
@@ -157,6 +159,21 @@ def _module_name(path: Path) -> str:
     """Return the name under which a spawned worker can import the file, unless another module has that name."""
     is_taken = path.stem in sys.modules and sys.modules[path.stem] not in _job_modules
     return f"wavelet_job_{path.stem}" if is_taken or "." in path.stem else path.stem
+
+
+@contextmanager
+def _choosing_start_method() -> Iterator[None]:
+    """Surround a job file's code, which may call ``set_start_method`` each time that a command loads it."""
+    _fork_by_default()
+    if multiprocessing.get_start_method(allow_none=True) in _start_methods_of_jobs:
+        multiprocessing.set_start_method(None, force=True)
+    _start_methods_of_jobs.clear()
+    is_open = multiprocessing.get_start_method(allow_none=True) is None  # or the calling program has chosen
+    try:
+        yield
+    finally:
+        if is_open and (chosen := multiprocessing.get_start_method(allow_none=True)):
+            _start_methods_of_jobs.add(chosen)
 
 
 def _fork_by_default() -> None:
