@@ -53,6 +53,17 @@ class ConstantNoise(TorchDispatchMode):
         return result
 
 
+class RepeatableNoise(ConstantNoise):
+    """Also makes each permutation the same in every run, however many numbers dropout has drawn before it."""
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if not hasattr(func, "overloadpacket") or func.overloadpacket.__name__ not in _CHOICES:
+            return super().__torch_dispatch__(func, types, args, kwargs)
+        kwargs = kwargs or {}
+        device = args[0].device if isinstance(args[0], Tensor) else kwargs.get("device", "cpu")
+        return func.overloadpacket(*args, **{**kwargs, "generator": torch.Generator(device).manual_seed(0)})
+
+
 def _num_rows_summed(tensor: Tensor, dim: int) -> int:
     """Count the rows of a ``cumsum`` down a matrix. One along a vector mostly turns lengths into offsets."""
     is_down_matrix = tensor.dim() > 1 and dim % tensor.dim() == 0

@@ -5,13 +5,12 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from typing import Any, NamedTuple
 
 import torch
-from torch._C import _autograd
 from torch._C._dynamo import eval_frame
 from torch._functorch.pyfunctorch import temporarily_clear_interpreter_stack
 from torch.autograd import forward_ad
 from torch.utils._device import DeviceContext
 
-from wavelet._utils._torch.interception import is_in_transform, saved_tensor_hooks
+from wavelet._utils._torch.interception import is_in_transform, saved_tensor_hooks, without_saved_tensor_hooks
 from wavelet._utils._torch.tensors import outside_all_modes
 
 num_function_modes = torch._C._len_torch_function_stack
@@ -50,9 +49,7 @@ class Ambient(NamedTuple):
             stack.enter_context(outside_all_modes())
             if is_in_transform():
                 stack.enter_context(temporarily_clear_interpreter_stack())
-            while hooks := saved_tensor_hooks():
-                _autograd._pop_saved_tensors_default_hooks()
-                stack.callback(_autograd._push_saved_tensors_default_hooks, *hooks)
+            stack.enter_context(without_saved_tensor_hooks())
             if self.default_dtype != torch.get_default_dtype():  # all threads share it, so it is set only if it must be
                 stack.callback(torch.set_default_dtype, torch.get_default_dtype())
                 torch.set_default_dtype(self.default_dtype)

@@ -1,6 +1,7 @@
 """Tells what surrounds this thread's operators, such as saved-tensor hooks and transforms, and steps around it."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
@@ -29,6 +30,16 @@ def apply_own_with_results(function: type[Function], *args: Any) -> tuple[torch.
     """As `apply_own`, for a function that returns a tuple."""
     outputs: tuple[torch.Tensor, ...] = _NATIVE_APPLY(function, *args)
     return outputs
+
+
+@contextmanager
+def without_saved_tensor_hooks() -> Iterator[None]:
+    """Suspend all of this thread's saved-tensor hooks."""
+    with ExitStack() as stack:
+        while hooks := saved_tensor_hooks():
+            torch._C._autograd._pop_saved_tensors_default_hooks()
+            stack.callback(torch._C._autograd._push_saved_tensors_default_hooks, *hooks)
+        yield
 
 
 def is_in_checkpoint() -> bool:

@@ -3,13 +3,15 @@
 1. The outermost modules that treat their samples independently are tried first. While the batch does not fit with
    them, they are refused, so that the modules inside them are tried.
 2. If what the loss holds beside the microbatches leaves them too little room, other blocks are recomputed.
+3. The whole loss is compared with the plain loop's. If a module's microbatches change it, the batch is planned again.
 
 For example, a language model under a loss that ranks 64 texts returns logits of shape (64, 100, 50000), which alone
 exceed the budget. It is refused, and its backbone runs as microbatches, whose outputs are (64, 100, 768).
 """
 
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
@@ -20,6 +22,7 @@ from wavelet.batch.cost import elements_of
 from wavelet.batch.rows import Rows
 from wavelet.batch.shapes import shapes_in
 from wavelet.devices import Device
+from wavelet.engine.runner.budget.comparison import FewSamples, LossComparison
 from wavelet.engine.runner.budget.fitting import Fitting
 from wavelet.engine.runner.budget.meter import Meter, may_be_due_to_samples
 from wavelet.engine.runner.budget.whole import WholeBatch
@@ -27,10 +30,12 @@ from wavelet.engine.runner.inside.checking import TWO_DO_NOT_FIT
 from wavelet.engine.runner.inside.history import ModuleHistory
 from wavelet.engine.runner.inside.modules import InsideModules
 from wavelet.engine.runner.model import Model
+from wavelet.microbatches.finding import MAX_CHECKS
 from wavelet.microbatches.rehearsal import RehearsalClock
 from wavelet.microbatches.split import SplitRequest
 from wavelet.tape.forward import Switches
 from wavelet.waves.executor import Executor
+from wavelet.waves.memory.costs import SMALL_BYTES
 from wavelet.waves.memory.footprint import Footprint, elements, peak_of, single_block
 from wavelet.waves.memory.recorders import BlockBytes, BlockSeconds
 
@@ -87,10 +92,17 @@ class InsidePlanner:
         # For each kind, the elements of the smallest batch that has needed microbatches inside modules.
         self._needed: dict[str, int] = {}
         self._footprints: dict[str, Footprint] = {}
+        self._num_inconclusive: Counter[str] = Counter()  # the comparisons that have shown nothing, by the kind
         self.executor = Executor(model.device, timeout)
 
     def choose(
-        self, kind: str, rows: Rows, request: SplitRequest, fitting: Fitting, samples: list[int]
+        self,
+        kind: str,
+        rows: Rows,
+        request: SplitRequest,
+        fitting: Fitting,
+        samples: list[int],
+        few: Callable[[], FewSamples | None],
     ) -> WholeBatchPlan | None:
         """Return a plan if the batch runs with microbatches inside modules or under FSDP, and otherwise None.
 
@@ -101,18 +113,19 @@ class InsidePlanner:
             fitting: Measures the batch's memory, and knows the room for activations and the blocks that may be
                 recomputed.
             samples: The indices of all samples, the longest first.
+            few: Returns the samples to compare with the plain loop, if that is due.
         """
         room = int(max(0, fitting.room))
         if not self._may_split_modules():
             request = replace(request, count=1)
         if self._model.is_sharded:
-            return self._plan(kind, rows, request, fitting, room)
+            return self._compared_plan(kind, rows, request, fitting, room, few)
         if request.count == 1:
             return None
         if not self._is_needed(kind, rows.batch) and fitting.peak(samples, 0, room) <= room:
             return None
         try:
-            plan = self._plan(kind, rows, request, fitting, room)
+            plan = self._compared_plan(kind, rows, request, fitting, room, few)
         except Exception as error:
             if not may_be_due_to_samples(error):
                 raise
@@ -166,6 +179,34 @@ class InsidePlanner:
         """
         return kind in self._needed and 2 * elements_of(batch) > self._needed[kind]
 
+    def _compared_plan(
+        self,
+        kind: str,
+        rows: Rows,
+        request: SplitRequest,
+        fitting: Fitting,
+        room: int,
+        few: Callable[[], FewSamples | None],
+    ) -> WholeBatchPlan:
+        """Return the first `_plan` whose microbatches do not change the loss or its gradient."""
+        while True:
+            history = self._histories.setdefault(kind, ModuleHistory())
+            # No microbatch makes an unsplit pass smaller. So it may use the allowance for Python's objects too, which
+            # still keeps the tensors within the budget.
+            plan = self._plan(kind, rows, request, fitting, room + (SMALL_BYTES if history.unsplit_first else 0))
+            plan = plan._replace(peak=room) if plan.inside else plan
+            if plan.inside is None or history.compared == history.checksum():
+                return plan
+            verdict = LossComparison(self._meter, plan.inside, plan.recomputed).run(rows.batch, few())
+            history.refuse(verdict.refused)
+            history.restrict(verdict.changing)
+            if verdict.refused or verdict.changing:
+                continue
+            self._num_inconclusive[kind] += not verdict.is_conclusive
+            if verdict.is_conclusive or self._num_inconclusive[kind] >= MAX_CHECKS:
+                history.compared = history.checksum()
+            return plan
+
     def _plan(self, kind: str, rows: Rows, request: SplitRequest, fitting: Fitting, room: int) -> WholeBatchPlan:
         """Return the first plan that fits, or else the last that was tried. An unsharded batch is known not to fit."""
         is_sharded = self._model.is_sharded
@@ -197,7 +238,7 @@ class InsidePlanner:
         return WholeBatchPlan(whole.make_inside(room - bound.saved[0]), recomputed, room, whole.switches)
 
     def _whole(self, kind: str, rows: Rows, request: SplitRequest, switches: Switches | None, room: int) -> WholeBatch:
-        history = self._histories.setdefault(kind, ModuleHistory())
+        history = self._histories[kind]
         keeps_caches = self._meter.keeps_caches
         make_inside = partial(
             InsideModules,

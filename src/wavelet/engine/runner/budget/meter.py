@@ -23,6 +23,7 @@ from wavelet.batch.padding import with_padding
 from wavelet.batch.shapes import shapes_in
 from wavelet.devices import Device, bytes_of, move, tensors_in
 from wavelet.devices.available_memory import is_allocation_failure
+from wavelet.devices.shards import local
 from wavelet.engine.common.options import Options
 from wavelet.engine.runner.budget.recompute import recomputing
 from wavelet.engine.runner.caches import CacheIsRead
@@ -30,6 +31,8 @@ from wavelet.engine.runner.fast_path import FastPath
 from wavelet.engine.runner.inside.modules import InsideModules, PlanAgain
 from wavelet.engine.runner.loss import run_loss
 from wavelet.engine.runner.model import Model
+from wavelet.microbatches.independence import project_rows, tolerance_of
+from wavelet.microbatches.noise import RepeatableNoise
 from wavelet.microbatches.rehearsal import CallsOtherDdp, DroppedActivations, Rehearsal, RehearsalClock
 from wavelet.microbatches.write_log import Written
 from wavelet.model.graph import Graph
@@ -61,6 +64,24 @@ class MeasuredStep(NamedTuple):
     recomputed: Sequence[nn.Module]
     direct: bool
     switches: Switches | None
+
+
+class Outcome(NamedTuple):
+    """A loss and a linear sketch of its gradient, in float64, and the relative difference that is due to rounding."""
+
+    loss: torch.Tensor
+    gradient: torch.Tensor
+    tolerance: float
+
+    @property
+    def is_finite(self) -> bool:
+        """Whether nothing has overflowed."""
+        return bool(self.loss.isfinite().all() and self.gradient.isfinite().all())
+
+    @property
+    def is_telling(self) -> bool:
+        """Whether agreeing with this outcome shows anything."""
+        return self.is_finite and bool(self.gradient.any())
 
 
 class Meter:
@@ -135,6 +156,17 @@ class Meter:
             with inside.forward():
                 return run_loss(self._model, self._options, move(batch, None, copy=True))[0].detach()
         return None
+
+    def outcome(self, batch: Any, inside: InsideModules | None) -> Outcome:
+        """Rehearse a batch's forward and backward with torch's own operators, and without randomness."""
+        with self._rehearsal(None) as rehearsal, eager():
+            with RepeatableNoise() as noise:
+                with inside.forward() if inside else nullcontext():
+                    loss, *_ = run_loss(self._model, self._options, move(batch, None, copy=True))
+                if loss.requires_grad:
+                    self._backward(loss, rehearsal, Watcher(), direct=False)
+            gradient = torch.cat([_sketch(weight) for weight in self._model.parameters if weight.requires_grad])
+        return Outcome(loss.detach().cpu().double().reshape(1), gradient, tolerance_of(noise, self._device))
 
     def _find_hidden_writes(self, step: MeasuredStep, inside: InsideModules | None) -> None:
         """Watch a forward for writes, if the measurement that follows cannot be watched."""
@@ -251,6 +283,13 @@ class Meter:
 def may_be_due_to_samples(error: Exception) -> bool:
     """Whether a measurement that has raised may succeed with other samples, as a loss that needs pairs does."""
     return not isinstance(error, (CacheIsRead, CallsOtherDdp)) and not is_allocation_failure(error)
+
+
+def _sketch(weight: torch.Tensor) -> torch.Tensor:
+    """Return one number for each row of this rank's part of a weight's gradient."""
+    if weight.grad is None:
+        return torch.zeros(local(weight).shape[:1].numel(), device="cpu", dtype=torch.float64)
+    return project_rows(local(weight.grad).to_dense()).cpu().double()
 
 
 def _bytes_in(batch: Any) -> int:

@@ -25,6 +25,7 @@ from torch.optim import Optimizer
 from wavelet._utils._torch import processor
 from wavelet.batch.padding import sample_lengths
 from wavelet.devices.device import Device, RandomState
+from wavelet.engine.runner.budget.comparison import FewSamples
 from wavelet.engine.runner.budget.cutting import cut_to_fit, fitting_for, rows_or_one
 from wavelet.engine.runner.budget.describing import too_small
 from wavelet.engine.runner.budget.gating import Gating
@@ -45,7 +46,7 @@ from wavelet.engine.runner.inside.modules import PlanAgain
 from wavelet.engine.runner.model import Model
 from wavelet.engine.runner.peers import Peers
 from wavelet.exchange import Exchange
-from wavelet.microbatches.independence import NUM_SAMPLES
+from wavelet.microbatches.independence import NUM_SAMPLES, samples_to_check
 from wavelet.microbatches.rehearsal import CallsOtherDdp
 from wavelet.microbatches.split import Split, SplitRequest
 from wavelet.model.snapshot import Snapshot
@@ -250,6 +251,14 @@ class BudgetPlanner:
                 break
         return CheckLimit(int(min(NUM_SAMPLES, max(2, num_fitting))), partial(self.meter.recomputing, recomputed))
 
+    def _few_samples(self, context: BatchContext, room: float) -> FewSamples | None:
+        """Return as many samples of different lengths as a check has room for, or None if they cannot be found."""
+        rows = rows_or_one(context)
+        if rows.size < 2:
+            return None
+        count, saving = self._limit_of_check(context, room)
+        return FewSamples(rows.select(samples_to_check(sample_lengths(rows, context.sides).sum(1), count)), saving)
+
     def _fit(
         self, context: BatchContext, split: Split, request: SplitRequest, room: float, switches: Switches | None
     ) -> Fit:
@@ -263,7 +272,8 @@ class BudgetPlanner:
         rows = rows_or_one(context)
         request = replace(request, overlaps=request.overlaps and self._given_plan is None)
         if split.is_whole and request.min_count > 1 and self._given_plan is None:
-            whole = self.inside.choose(context.kind, rows, request, fitting, groups[0])
+            few = partial(self._few_samples, context, room)
+            whole = self.inside.choose(context.kind, rows, request, fitting, groups[0], few)
             if whole is not None:
                 return Fit(split, whole.as_fitting(fitting, context.batch), len(whole.recomputed), whole)
         if split.finding is not None and not request.count:

@@ -1,7 +1,7 @@
 """What is known about running the modules of a model as microbatches, under one kind of batch."""
 
 import zlib
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -22,6 +22,8 @@ class ModuleHistory:
         costs: The cost that each call's first check measured, so that later checks do not change the microbatches.
         findings: The result of each call's last check. It is not saved, since another check gives the same decision.
         checked: The calls that were checked with their real arguments, and not only with a measurement's.
+        unsplit_first: The modules whose first pass gets the whole batch, since it has effects besides its outputs.
+        compared: The `checksum` with which the whole loss has had the plain loop's result, or None.
     """
 
     refused: dict[str, str] = field(default_factory=dict)
@@ -31,6 +33,8 @@ class ModuleHistory:
     costs: dict[str, Cost] = field(default_factory=dict)
     findings: dict[str, CallFinding] = field(default_factory=dict)
     checked: set[str] = field(default_factory=set)
+    unsplit_first: set[str] = field(default_factory=set)
+    compared: int | None = None
 
     def __post_init__(self) -> None:
         self._confirmed = dict(self.refused)
@@ -53,6 +57,13 @@ class ModuleHistory:
         """Stop running these modules as microbatches, so that their children are tried instead."""
         self.refused |= reasons
 
+    def restrict(self, names: Iterable[str]) -> None:
+        """Give modules whose microbatches change the loss an unsplit first pass, or refuse those that have one."""
+        for name in names:
+            if name in self.unsplit_first:
+                self.refuse({name: "the loss or its gradient would differ from the plain loop's"})
+            self.unsplit_first.add(name)
+
     def confirm(self) -> None:
         """Keep the refusals so far, since a batch has run with them."""
         self._confirmed = dict(self.refused)
@@ -62,8 +73,9 @@ class ModuleHistory:
         self.refused = dict(self._confirmed)
 
     def checksum(self) -> int:
-        """Return a hash of the refused modules' names, which identifies the modules that run as microbatches."""
-        return zlib.crc32(repr(sorted(self.refused)).encode())
+        """Return a hash that identifies which modules run as microbatches, and in which passes."""
+        unsplit = [(name, "unsplit") for name in sorted(self.unsplit_first)]
+        return zlib.crc32(repr([*sorted(self.refused), *unsplit]).encode())
 
     def state_dict(self) -> dict[str, Any]:
         """Return the history as plain values, without the refusals that are not confirmed."""
@@ -73,6 +85,8 @@ class ModuleHistory:
             "samples": {name: tuple(sample) for name, sample in self.samples.items()},
             "footprints": {key: footprint.state_dict() for key, footprint in self.footprints.items()},
             "costs": {key: tuple(cost) for key, cost in self.costs.items()},
+            "unsplit_first": sorted(self.unsplit_first),
+            "compared": self.compared,
         }
 
     @classmethod
@@ -84,4 +98,6 @@ class ModuleHistory:
             samples={name: SampleBytes(*stored) for name, stored in state["samples"].items()},
             footprints={key: Footprint.from_state(stored) for key, stored in state["footprints"].items()},
             costs={key: Cost(*stored) for key, stored in state["costs"].items()},
+            unsplit_first=set(state.get("unsplit_first", ())),  # 0.9.0 did not compare the whole loss
+            compared=state.get("compared"),
         )

@@ -5,15 +5,17 @@
 2. A call that can be split runs its microbatches without keeping activations, and returns their assembled outputs. In
    the backward they run again, each with its rows of the outputs' gradient.
 3. A module that fails in a real forward is refused, and the batch is planned again.
-4. All of this is local to a rank, and happens while FSDP has the weights gathered.
+4. A module whose microbatches would change the loss in another way than by its outputs gets the whole batch in the
+   first pass, which keeps no activations. Its children are tried meanwhile, so that their temporaries stay small.
+5. All of this is local to a rank, and happens while FSDP has the weights gathered.
 
 For example, a contrastive loss calls ``model.encoder`` on 256 texts, and compares all embeddings in a matrix of shape
 (256, 256). The encoder runs as eight microbatches of 32 texts, and only the embeddings stay in memory.
 """
 
 import threading
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial, wraps
 from statistics import fmean
@@ -23,7 +25,7 @@ import torch
 from torch import Tensor, nn
 
 from wavelet._utils._torch.ambient import is_in_function
-from wavelet._utils._torch.interception import saved_tensor_hooks
+from wavelet._utils._torch.interception import saved_tensor_hooks, without_saved_tensor_hooks
 from wavelet._utils._torch.replays import REPLAYS, noticing_replays
 from wavelet._utils._torch.tensors import version_of
 from wavelet._utils.attributes import replaced_attributes
@@ -35,7 +37,7 @@ from wavelet.devices import Device
 from wavelet.engine.runner.caches import caches_in
 from wavelet.engine.runner.inside import checking
 from wavelet.engine.runner.inside.assembly import Assembly
-from wavelet.engine.runner.inside.calls import ModuleCall
+from wavelet.engine.runner.inside.calls import ModuleCall, ModuleMicrobatch
 from wavelet.engine.runner.inside.checking import CallFinding
 from wavelet.engine.runner.inside.history import ModuleHistory
 from wavelet.engine.runner.inside.passes import Forwards, Passes, Recomputed
@@ -79,6 +81,8 @@ class InsideModules:
         stand_in: A callback that runs in place of the microbatches when only the memory outside them is measured. The
             outputs then repeat a few rows. It is None in a real run.
         at_padding: A value that those placeholders get at the padding, to show whether the loss reads it, or None.
+        regrouped: The modules that get other microbatches than they would, to show whether that matters.
+        is_nested: Whether this is inside an unsplit first pass, whose hooks drop what a check's backward needs.
 
     Attributes:
         ran: The module's name and the schedule of the second pass, for each call that ran as microbatches.
@@ -97,6 +101,8 @@ class InsideModules:
     may_stop: bool = False
     stand_in: Callable[[], None] | None = None
     at_padding: int | None = None
+    regrouped: Collection[str] = ()
+    is_nested: bool = False
 
     def __post_init__(self) -> None:
         self.ran: list[tuple[str, Schedule]] = []
@@ -145,7 +151,8 @@ class InsideModules:
             return forward(*args, **kwargs)
         self._is_in_call = True
         try:
-            assembly = self._in_microbatches(name, module, forward, args, kwargs)
+            with without_saved_tensor_hooks() if self.is_nested else nullcontext():
+                assembly = self._in_microbatches(name, module, forward, args, kwargs)
             if assembly is not None:
                 return assembly.result(args, kwargs)
         except CannotSplit as error:
@@ -162,7 +169,7 @@ class InsideModules:
             return None
         key, call, finding = self._checked(name, call)
         forwards = Forwards(call, finding, self.device)
-        first = self._first_pass(key, forwards) if self.stand_in is None else self._imitate(forwards)
+        first = self._first_pass(name, key, forwards) if self.stand_in is None else self._imitate(name, forwards)
         if self.keeps_caches and caches_in((call.arguments, first.assembly.leaves)):
             raise CannotSplit("the loss reads its key-value cache")
         self._attach(name, call, first)
@@ -171,7 +178,7 @@ class InsideModules:
     def _checked(self, name: str, call: ModuleCall) -> tuple[str, ModuleCall, CallFinding]:
         """Check a call if that is due. Return its key, the call prepared for splitting, and the check's finding."""
         history = self.history
-        may_trim = self.request.trims and not history.is_padding_read
+        may_trim = self.request.trims and not history.is_padding_read and name not in history.unsplit_first
         sides = find_sides(call.fields, self.request.padding_ids) if may_trim else []
         key = f"{name}/{call.kind()}/{[(*side.fills, side.left) for side in sides]}"
         is_real = self.stand_in is None  # a measurement's activations, and its sharded weights, are made up
@@ -189,19 +196,44 @@ class InsideModules:
             return self._checked(name, call)
         return key, replace(call, with_rows=finding.with_rows).trimming(sides if finding.trims else ()), finding
 
-    def _first_pass(self, key: str, forwards: Forwards) -> _FirstPass:
+    def _first_pass(self, name: str, key: str, forwards: Forwards) -> _FirstPass:
         """Choose the microbatches of a call, and run them."""
         footprint = self.history.footprints.setdefault(key, Footprint())
         microbatches, waves = Sizes(forwards, footprint, self.room, self.clock, self.timeout).choose(self.request)
+        if name in self.regrouped:
+            microbatches = _halved(forwards.call, microbatches)
         passes = Passes(forwards)
-        assembly = passes.first(microbatches)
+        if name in self.history.unsplit_first:
+            assembly = passes.first_unsplit(microbatches, self._in_children)
+        else:
+            assembly = passes.first(microbatches)
         self._kept_shares.append(forwards.call.kept_share(microbatches))
         return _FirstPass(passes, assembly, schedules.recomputation(len(microbatches), torch.get_num_threads(), waves))
 
-    def _imitate(self, forwards: Forwards) -> _FirstPass:
-        """Make placeholder outputs from the shortest samples, to measure the memory outside the module."""
-        call = forwards.call
+    @contextmanager
+    def _in_children(self) -> Iterator[None]:
+        """Surround an unsplit first pass, which is to the modules inside it what the loss is to the outermost."""
+        inner = replace(self, is_nested=True)
+        try:
+            with inner.forward():
+                yield
+        finally:
+            self.has_learned |= inner.has_learned
+
+    def _imitate(self, name: str, forwards: Forwards) -> _FirstPass:
+        """Run what stands for a first pass when the memory outside the microbatches is measured."""
         passes = Passes(forwards)
+        if name in self.history.unsplit_first:
+            assembly = passes.first_unsplit((), self._in_children)
+        else:
+            assembly = self._placeholders(forwards, passes)
+        assert self.stand_in is not None
+        self.stand_in()
+        return _FirstPass(passes, assembly, schedules.serial(1, 1))
+
+    def _placeholders(self, forwards: Forwards, passes: Passes) -> Assembly:
+        """Make outputs of the right size from the shortest samples."""
+        call = forwards.call
         shortest = call.piece(call.lengths.sum(1).argsort(stable=True)[:_IMITATED_ROWS].tolist())
         assembly = passes.first([shortest])
         for index in assembly.made.keys() & forwards.finding.placements.keys():
@@ -210,9 +242,7 @@ class InsideModules:
             torch.index_select(output[shortest.rows], 0, in_turn, out=output)
             if self.at_padding is not None and placement.axis:
                 output.masked_fill_(placement.padding(call, output), self.at_padding)
-        assert self.stand_in is not None
-        self.stand_in()
-        return _FirstPass(passes, assembly, schedules.serial(1, 1))
+        return assembly
 
     def _attach(self, name: str, call: ModuleCall, first: _FirstPass) -> None:
         """Put the outputs into the graph of the loss."""
@@ -277,6 +307,12 @@ class InsideModules:
             f"the budget has run {_described(name)} as microbatches, which cannot give this batch's gradient, because "
             f"{reason}. Raise the budget, or pass microbatches=1 to recompute blocks instead."
         )
+
+
+def _halved(call: ModuleCall, microbatches: Sequence[ModuleMicrobatch]) -> list[ModuleMicrobatch]:
+    """Cut each microbatch in two, and reverse their order. They then differ in number, in size and in the last one."""
+    halves = [microbatch.rows[start::2] for microbatch in microbatches for start in (0, 1)]
+    return [call.piece(rows) for rows in reversed(halves) if rows]
 
 
 def _described(name: str) -> str:

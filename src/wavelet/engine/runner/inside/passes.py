@@ -6,6 +6,7 @@
    backward with that microbatch's part of the outputs' gradients.
 4. The gradient is right only if both passes compute the same. So the second compares its outputs, and the weights that
    it reaches, with what the first has seen.
+5. A forward with effects besides its outputs gets the whole batch in the first pass, and microbatches in the second.
 
 For example, an encoder gets ids of shape (64, 20) and returns (64, 16) for a contrastive loss. Four microbatches of
 (16, 20) fill that output, and the loss sees all 64 rows. Its backward brings a gradient of shape (64, 16), of which
@@ -13,7 +14,7 @@ each repeated microbatch takes its (16, 16).
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Any, NamedTuple, NoReturn
 
@@ -42,6 +43,8 @@ _TOLERANCE_FACTOR = 10
 """A recomputed output may differ by this multiple of the check's tolerance, so that rounding does not fail a batch."""
 _MAX_DIFFERENCE = 0.02
 """The cap on a recomputed output's relative error in any precision. Different dropout masks must exceed it."""
+
+_Surrounding = Callable[[], AbstractContextManager[None]]
 
 
 @dataclass
@@ -84,12 +87,14 @@ class _FirstRun(NamedTuple):
         microbatch, random: The microbatch, and the random state before its forward.
         summaries: A small projection of each output that requires a gradient, by its leaf index.
         trained: The ids of the weights that the microbatch's graph reaches.
+        is_part: Whether the first pass has run it with other samples, which may have reached further weights.
     """
 
     microbatch: ModuleMicrobatch
     random: RandomState
     summaries: dict[int, Tensor]
     trained: set[int]
+    is_part: bool = False
 
 
 class Passes:
@@ -110,12 +115,32 @@ class Passes:
 
     def first(self, microbatches: Sequence[ModuleMicrobatch]) -> Assembly:
         """Run each forward as in training, but drop what it saves for a backward."""
+        return self._first(microbatches, nullcontext)
+
+    def first_unsplit(self, microbatches: Sequence[ModuleMicrobatch], around: _Surrounding) -> Assembly:
+        """Run one forward on all samples in the context ``around``. The second pass gets the ``microbatches``."""
+        assembly = self._first([self._call.piece(list(range(self._call.size)))], around)
+        (whole,) = self._first_runs
+        if any(assembly.made.values()) and not whole.random.is_current():
+            raise CannotSplit(
+                "it needs the whole batch in its forward, whose random numbers microbatches cannot repeat"
+            )
+        self._first_runs = []
+        for microbatch in microbatches:
+            summaries = {
+                index: summary[microbatch.rows] if index in self._placements else summary
+                for index, summary in whole.summaries.items()
+            }
+            self._first_runs.append(whole._replace(microbatch=microbatch, summaries=summaries, is_part=True))
+        return assembly
+
+    def _first(self, microbatches: Sequence[ModuleMicrobatch], around: _Surrounding) -> Assembly:
         assembly = Assembly(self._call, self._placements)
         shared = self._forwards.shared()
         for microbatch in microbatches:
             random = RandomState(self._forwards.device)
             first_node = next_node_number()
-            with torch.autograd.graph.saved_tensors_hooks(lambda _: None, _refuse_to_unpack):
+            with torch.autograd.graph.saved_tensors_hooks(lambda _: None, _refuse_to_unpack), around():
                 run = self._forwards.run(microbatch, shared)
             with torch.no_grad():
                 assembly.add(run)
@@ -225,7 +250,8 @@ class _Recomputation(Work):
         for index, summary in first_run.summaries.items():
             if index >= len(leaves) or not _is_close(_summary(leaves[index]), summary, tolerance):
                 return False
-        return _trained_leaves(Graph(*outputs.values()), run).keys() == first_run.trained
+        trained = _trained_leaves(Graph(*outputs.values()), run).keys()
+        return trained <= first_run.trained if first_run.is_part else trained == first_run.trained
 
     def _gradients_of(
         self, outputs: Mapping[int, Tensor], microbatch: ModuleMicrobatch, *, is_first: bool
