@@ -40,7 +40,11 @@ def test_a_state_drops_only_its_verdicts(version, name):
 def test_a_run_continues_on_the_fast_path_to_the_weights_of_a_release(recordings, version, name):
     state, _, expected_weights = torch.load(recordings / version / "fast-paths" / f"{name}.pt")
     history, weights = fast_paths.resume(name, state)
-    for path, has_layout in history:
-        assert has_layout == name.startswith("images")
-        assert "skipping" in path or not name.startswith("skipping")
+    assert [has_layout for _, has_layout in history] == [name.startswith("images")] * len(history)
+    num_skipping = len(history) if name.startswith("skipping") else 0
+    if name.startswith("reading-padding"):  # replays pause the skipping, and only since 0.9.0 does a state count them
+        num_skipping = 1 if state["version"] >= 10 else 2
+    assert ["skipping" in path for path, _ in history] == [index < num_skipping for index in range(len(history))], str(
+        history
+    )
     torch.testing.assert_close(weights, expected_weights, rtol=1e-5, atol=1e-5)

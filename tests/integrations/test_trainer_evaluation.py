@@ -53,7 +53,7 @@ def test_predictions_skip_the_padding_outside_of_training(tmp_path):
 
 @pytest.mark.parametrize("model", [tagger, language_model])
 def test_predictions_for_each_token_have_the_plain_values_at_the_padding(tmp_path, model):
-    assert compare_predictions(tmp_path, model, padded_texts()).computed >= 1
+    assert compare_predictions(tmp_path, model, padded_texts()).computed == 1
 
 
 @pytest.mark.parametrize("budget", [None, "2GiB"])

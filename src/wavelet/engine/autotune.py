@@ -6,7 +6,7 @@ import itertools
 import time
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -22,9 +22,11 @@ from wavelet.devices.device import RandomState
 from wavelet.engine.asynchronous.optimizer import OptimizerCopy
 from wavelet.engine.asynchronous.replica import check_model, make_replicas
 from wavelet.engine.asynchronous.runtime import ReplicaRuntime
+from wavelet.engine.common.options import LossFunction
 from wavelet.engine.common.runtime import Runtime
 from wavelet.engine.common.tool import without_tool
 from wavelet.engine.optimizers import RULES
+from wavelet.microbatches.write_log import WriteLog
 from wavelet.waves.memory import Request
 from wavelet.waves.memory.budget import Budget
 from wavelet.waves.memory.plan import WORTH_A_WAVE, make_plan
@@ -56,7 +58,7 @@ def choose_waves(engine: Runtime, batch: Any) -> int:
     def make(model: nn.Module, optimizer: Optimizer, count: int, request: Request | None = None) -> ReplicaRuntime:
         alone = replace(
             options,
-            loss=without_tool(options.loss),
+            loss=loss,
             settings=replace(settings, accumulate=accumulate, resync=None),
             grad_scaler=copy.deepcopy(options.grad_scaler),
             after_update=None,
@@ -66,7 +68,7 @@ def choose_waves(engine: Runtime, batch: Any) -> int:
         )
         return ReplicaRuntime(model, optimizer, None, alone, count)
 
-    with untouched(model):
+    with untouched(model), undoing_writes(without_tool(options.loss)) as loss:
         if request is None:
             systems = {1: partial(make, count=1), 2: partial(make, count=2)}
             rates = compare(systems, model, optimizer, replicate, [batch])
@@ -187,6 +189,25 @@ def untouched(model: nn.Module) -> Iterator[None]:
         state.restore()
         gc.collect()  # engines contain reference cycles
         device.give_back()  # or the allocator would keep the copies' memory on top of what training needs
+
+
+@contextmanager
+def undoing_writes(loss: LossFunction) -> Iterator[LossFunction]:
+    """Yield a loss whose writes, as to a teacher that is not copied with the model, are undone at the end.
+
+    Only its first call is watched, since later ones are timed.
+    """
+    writes = WriteLog()
+    unused = [writes]
+
+    def watched(model: nn.Module, batch: Any) -> Any:
+        with unused.pop() if unused else nullcontext():
+            return loss(model, batch)
+
+    try:
+        yield watched
+    finally:
+        writes.undo()
 
 
 def copies(

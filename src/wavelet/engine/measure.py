@@ -11,7 +11,7 @@ from wavelet.devices import make_device, map_tensors, move, tensors_in
 from wavelet.devices.device import RandomState, autocasting
 from wavelet.engine import Wavelet
 from wavelet.engine.asynchronous.runtime import ReplicaRuntime
-from wavelet.engine.autotune import Make, copies, merged, profile_with, untouched
+from wavelet.engine.autotune import Make, copies, merged, profile_with, undoing_writes, untouched
 from wavelet.engine.common.options import LossFunction
 from wavelet.engine.optimizers import Optimizers, together
 from wavelet.exchange import Alone
@@ -58,7 +58,7 @@ def profile(
         options: dict[str, Any] = {"autocast": autocast, "compile": compile, "replicate": replicate, "blocks": names}
         options |= {"accumulate": count, "exchange": Alone()}  # each wave takes the whole batch
         runtime = Wavelet(
-            model, optimizer, loss, waves=count, update="predicted", budget=f"{count}x", **options
+            model, optimizer, watched, waves=count, update="predicted", budget=f"{count}x", **options
         ).runtime
         assert isinstance(runtime, ReplicaRuntime)
         return runtime
@@ -67,7 +67,7 @@ def profile(
     names = block_names(model, blocks)
     batch = move(batch, None, copy=True)  # the loss function may modify the batch in place
     profiles: dict[int, Profile] = {}
-    with untouched(model), on_this_thread(leave_alone):
+    with untouched(model), undoing_writes(loss) as watched, on_this_thread(leave_alone):
         for count in sorted(set(waves)):
             profiles[count] = profile_with(make, model, given, replicate, batch, count, profiles)
         smaller = _smaller(make, model, given, replicate, batch, profiles[min(profiles)].samples)

@@ -99,7 +99,10 @@ def test_a_head_in_chunks_uses_it(calls, make, monkeypatch):
     with wavelet.Wavelet(model, None, each_token) as engine:
         assert_plain(engine, model, each_token, texts(), TOLERANCE, path="whole skipping")
     assert {"fused cross-entropy", "fast products"} <= {*engine.schedule.rewritten}
-    assert weights_of(calls, is_backward=False) >= FORWARDS
+    # The head computes the gradients of its input and of a trained weight with the precision of a forward.
+    num_labels = int((texts()["labels"] != -100).sum())
+    of_head = {(WORDS, WIDTH), (num_labels, WIDTH)} if make is Text else {(WORDS, WIDTH)}
+    assert weights_of(calls, is_backward=False) == FORWARDS | of_head
     assert any(call.is_backward for call in calls)
 
 

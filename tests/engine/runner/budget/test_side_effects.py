@@ -20,10 +20,11 @@ from tests.support.texts import assert_close, gradients
 SAMPLES, TOKENS, WIDTH = 32, 16, 8
 TIGHT, AMPLE = 5 * MIB // 4, 256 * MIB
 """The plain loop takes about 2 MiB."""
+BLOCKS = ["blocks.0", "blocks.1"]
 
 
-def block():
-    return nn.Sequential(nn.Linear(WIDTH, 16 * WIDTH), nn.Tanh(), nn.Linear(16 * WIDTH, WIDTH))
+def block(hidden=32 * WIDTH):
+    return nn.Sequential(nn.Linear(WIDTH, hidden), nn.Tanh(), nn.Linear(hidden, WIDTH))
 
 
 class Encoder(nn.Module):
@@ -31,7 +32,7 @@ class Encoder(nn.Module):
 
     def __init__(self, note=lambda features: None, dropout=0.0):
         super().__init__()
-        self.blocks = nn.ModuleList(block() for _ in range(6))
+        self.blocks = nn.ModuleList(block() for _ in BLOCKS)
         self.note, self.dropout = note, dropout
 
     def forward(self, inputs):
@@ -135,6 +136,13 @@ def test_a_loss_that_moves_weights_keeps_its_batch_whole(update, is_outside):
     assert "the forward changes a parameter" in engine.schedule.reason
 
 
+def test_a_profile_does_not_move_a_teacher():
+    model, loss, teacher = with_momentum(through_data, is_outside=True)
+    before = copy.deepcopy(teacher)
+    wavelet.profile(model, loss, batch_of(0)[:4], waves=(1,))
+    torch.testing.assert_close(teacher, before, rtol=0, atol=0)
+
+
 def test_a_large_bank_and_a_free_tensor_are_written_once():
     def make():
         model, center = Encoder(), torch.zeros(WIDTH)
@@ -157,7 +165,7 @@ class Moving(nn.Module):
 
     def __init__(self):
         super().__init__()
-        self.layers, self.shift = block(), nn.Parameter(torch.zeros(WIDTH), requires_grad=False)
+        self.layers, self.shift = block(16 * WIDTH), nn.Parameter(torch.zeros(WIDTH), requires_grad=False)
 
     def forward(self, inputs):
         self.shift.data.add_(0.1)
@@ -166,7 +174,7 @@ class Moving(nn.Module):
 
 def with_a_moving_block():
     model = Encoder()
-    model.blocks[0] = Moving()
+    model.blocks = nn.ModuleList([Moving(), *(block(16 * WIDTH) for _ in range(5))])
     return model, lambda model, batch: contrast(*model(batch).chunk(2))
 
 
@@ -262,7 +270,7 @@ def test_a_list_that_a_second_pass_would_fill_again_leaves_the_microbatches_to_t
         left.values.append(features.mean(0))
 
     engine = assert_trains_as_plain(lambda: leaving(note, take_all), budget=TIGHT)
-    assert inside(engine) == [f"blocks.{index}" for index in range(6)]
+    assert inside(engine) == BLOCKS
 
 
 def test_dropout_leaves_the_microbatches_to_the_blocks():
@@ -270,7 +278,7 @@ def test_dropout_leaves_the_microbatches_to_the_blocks():
     engine = assert_trains_as_plain(
         lambda: leaving(keep_mean, take_mean, dropout=0.5), budget=TIGHT, fast_dropout=False
     )
-    assert inside(engine) == [f"blocks.{index}" for index in range(6)]
+    assert inside(engine) == BLOCKS
 
 
 def test_a_flag_that_the_loss_changes_before_the_backward_is_noticed():
@@ -292,7 +300,7 @@ def test_a_flag_that_the_loss_changes_before_the_backward_is_noticed():
 
         return Reversing(), loss
 
-    assert inside(assert_trains_as_plain(make, budget=TIGHT)) == [f"blocks.{index}" for index in range(6)]
+    assert inside(assert_trains_as_plain(make, budget=TIGHT)) == BLOCKS
 
 
 def test_only_the_tower_that_leaves_something_gets_the_whole_batch():
