@@ -42,9 +42,8 @@ def test_a_run_continues_on_the_fast_path_to_the_weights_of_a_release(recordings
     history, weights = fast_paths.resume(name, state)
     assert [has_layout for _, has_layout in history] == [name.startswith("images")] * len(history)
     num_skipping = len(history) if name.startswith("skipping") else 0
-    if name.startswith("reading-padding"):  # replays pause the skipping, and only since 0.9.0 does a state count them
-        num_skipping = 1 if state["version"] >= 10 else 2
-    assert ["skipping" in path for path, _ in history] == [index < num_skipping for index in range(len(history))], str(
-        history
-    )
+    if name.startswith("reading-padding"):
+        # Each of two waves pauses after two replays. Only since 0.9.0 does a state count those before it.
+        num_skipping = 4 - decisions.SAVED_AT if state["version"] >= 10 else 4
+    assert ["skipping" in path for path, _ in history] == [index < num_skipping for index in range(len(history))]
     torch.testing.assert_close(weights, expected_weights, rtol=1e-5, atol=1e-5)

@@ -180,13 +180,14 @@ class LoaderPosition[Batch](Iterator[Batch]):
 
     def _begin_pass(self) -> Iterator[Batch]:
         """Begin an epoch. Persistent workers take any loaded random states, and report those that they begin with."""
+        loader: Iterable[Batch] = self._loader
         if not self._replays_workers():
-            return iter(self._loader)
+            return iter(loader)
         if not self._had_workers:
             self._seeding = {"start": RandomState().state_dict(), "generators": self._drawn}
         exchange, self._for_workers = partial(_exchange_random_state, self._for_workers), []
-        with persistent_workers.calling_at_next_pass(self._loader, exchange) as states:
-            batches = iter(self._loader)
+        with persistent_workers.calling_at_next_pass(loader, exchange) as states:
+            batches = iter(loader)
             first = list(islice(batches, 1))  # a subclass whose ``__iter__`` is a generator begins only now
         self._in_workers = [states[worker] for worker in sorted(states)]
         return chain(first, batches)
