@@ -204,7 +204,7 @@ class InsidePlanner:
                 continue
             self._num_inconclusive[kind] += not verdict.is_conclusive
             if verdict.is_conclusive or self._num_inconclusive[kind] >= MAX_CHECKS:
-                history.compared = history.checksum()
+                history.note_compared()
             return plan
 
     def _plan(self, kind: str, rows: Rows, request: SplitRequest, fitting: Fitting, room: int) -> WholeBatchPlan:

@@ -64,6 +64,10 @@ class ModuleHistory:
                 self.refuse({name: "the loss or its gradient would differ from the plain loop's"})
             self.unsplit_first.add(name)
 
+    def note_compared(self) -> None:
+        """Record that the whole loss needs no further comparison while the same modules run as microbatches."""
+        self.compared = self.checksum()
+
     def confirm(self) -> None:
         """Keep the refusals so far, since a batch has run with them."""
         self._confirmed = dict(self.refused)
