@@ -70,7 +70,8 @@ class Model(nn.Module):
         self.convolution.requires_grad_(choices.random() < 0.8)
 
     def forward(self, ids, num_skipped):
-        hidden = self.norm(self.convolution(self.words(ids))).tanh()
+        # Just before BatchNorm, a bias would have only rounding for a gradient, which Adafactor scales up to a step.
+        hidden = self.norm(self.convolution(self.words(ids)).tanh())
         for mixer in self.mixers[num_skipped:]:
             hidden = mixer(hidden).tanh()
         return (self.head(hidden) - 1).square().mean()
