@@ -3,6 +3,8 @@
 1. A function mode sees each of torch's calls, and notes which memory is new.
 2. Before the first write to any other memory, it copies that to the host, outside of torch's allocator, so that no
    measurement counts the copy. Before ``.data`` is assigned, it keeps the earlier memory.
+3. Overwriting a whole tensor that nothing has read yet is not undone. The real call either repeats that, or relies on
+   it, as when a flag outside the model says that a teacher has been initialized.
 
 For example, ``key.data.mul_(0.9).add_(query.data, alpha=0.1)`` has ``key`` copied once, and ``hidden.relu_()`` nothing.
 """
@@ -26,6 +28,11 @@ from wavelet.model.module_contents import Withheld
 from wavelet.model.writes import as_sequence, has_own_storage, implicitly_written, targets_of
 
 _SET_DATA = Tensor.data.__set__  # type: ignore[attr-defined]
+_OVERWRITING = frozenset(
+    "copy_ _foreach_copy_ fill_ zero_ normal_ uniform_ constant_ kaiming_uniform_".split()  # noqa: SIM905
+)
+"""The names of functions that give their targets values which do not depend on the earlier ones."""
+_ASKING_FOR_FACTS = frozenset("__get__ __len__ size dim numel stride is_floating_point".split())  # noqa: SIM905
 
 
 class Written:
@@ -64,6 +71,7 @@ class WriteLog(TorchFunctionMode, Bystander):
         self._restored = {id(tensor): tensor for tensor in restored}
         self._ignored = weakref.WeakSet(_storages_of(self._restored.values()))
         self._weights: weakref.WeakSet[UntypedStorage] = weakref.WeakSet()
+        self._read: weakref.WeakSet[UntypedStorage] = weakref.WeakSet()
         self._copies: weakref.WeakKeyDictionary[UntypedStorage, Tensor] = weakref.WeakKeyDictionary()
         self._earlier_data: list[tuple[Tensor, Tensor]] = []
 
@@ -72,15 +80,25 @@ class WriteLog(TorchFunctionMode, Bystander):
         if torch.compiler.is_compiling() or dynamo_callback():
             return func(*args, **(kwargs or {}))
         kwargs = with_dropped_arguments(func, kwargs)
+        name = getattr(func, "__name__", "")
         operands = [operand for value in (*args, *kwargs.values()) for operand in as_sequence(value)]
         with without_modes():
             self._weights.update(_storages_of(operand for operand in operands if isinstance(operand, nn.Parameter)))
             if func == _SET_DATA:
                 self._before_assignment(*args)
-            self._before_write([*targets_of(func, args, kwargs), *implicitly_written(func, args, kwargs)])
+            named = *targets_of(func, args, kwargs), *implicitly_written(func, args, kwargs)
+            targets = [target for target in named if isinstance(target, Tensor)]
+            if targets:
+                overwritten = set(map(id, filter(_fills_its_memory, targets))) if name in _OVERWRITING else set()
+                self._read.update(_storages_of(each for each in (*operands, *targets) if id(each) not in overwritten))
+                self._before_write(targets)
         result = func(*args, **kwargs)
         with without_modes():
-            self._ignored.update(set(_storages_of(as_sequence(result))) - set(_storages_of(operands)))
+            given, returned = set(_storages_of(operands)), set(_storages_of(as_sequence(result)))
+            self._ignored.update(returned - given)
+            is_view = bool(returned) and returned <= given
+            if not (is_view or targets or name in _ASKING_FOR_FACTS or func == _SET_DATA):
+                self._read.update(given)
         return result
 
     def expect(self, written: Written) -> None:
@@ -107,13 +125,17 @@ class WriteLog(TorchFunctionMode, Bystander):
         # ``module.to`` assigns too. A conversion is made once and for all, and one that is not needed changes nothing.
         is_conversion = (tensor.dtype, tensor.device) != (data.dtype, data.device) or old == set(_storages_of([data]))
         is_new = all(storage in self._ignored for storage in old) and id(tensor) not in self.written.assigned
-        if not (is_conversion or is_new or id(tensor) in self._restored or is_called_by_fsdp()):
+        if is_conversion or is_new or id(tensor) in self._restored or is_called_by_fsdp():
+            return
+        if id(tensor) in self.written.assigned or any(storage in self._read for storage in old):
             self.num_weight_writes += isinstance(tensor, nn.Parameter)
             self._keep_data(tensor)
+        else:  # the new memory stays, so later writes to it must be undone
+            self._ignored.difference_update(_storages_of([data]))
 
-    def _before_write(self, targets: list[Any]) -> None:
-        leaves = (target for target in targets if isinstance(target, Tensor) and target.grad_fn is None)
-        old = [storage for storage in _storages_of(leaves) if storage not in self._ignored]
+    def _before_write(self, targets: list[Tensor]) -> None:
+        leaves = (target for target in targets if target.grad_fn is None)
+        old = [storage for storage in _storages_of(leaves) if storage in self._read and storage not in self._ignored]
         if old and not is_called_by_fsdp():  # which fills the memory of the weights that it gathers
             self.num_weight_writes += any(storage in self._weights for storage in old)
             for storage in old:
@@ -144,6 +166,10 @@ def _storages_of(values: Iterable[Any]) -> Iterator[UntypedStorage]:
             yield from _storages_of(inner)
         elif isinstance(value, nn.Parameter) and value.layout == torch.strided and has_storage(value):
             yield value.untyped_storage()
+
+
+def _fills_its_memory(target: Tensor) -> bool:
+    return has_own_storage(target) and 0 not in target.stride() and target.nbytes == target.untyped_storage().nbytes()
 
 
 def _bytes_of(storage: UntypedStorage) -> Tensor:

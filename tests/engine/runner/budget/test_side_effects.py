@@ -136,6 +136,34 @@ def test_a_loss_that_moves_weights_keeps_its_batch_whole(update, is_outside):
     assert "the forward changes a parameter" in engine.schedule.reason
 
 
+def copy_state(key, query):
+    key.load_state_dict(query.state_dict())
+
+
+def assign_clones(key, query):
+    for theirs, ours in zip(key.parameters(), query.parameters(), strict=True):
+        theirs.data = ours.data.clone()
+
+
+@pytest.mark.parametrize("options", [{"budget": AMPLE}, {"microbatches": "auto"}], ids=["budget", "microbatches"])
+@pytest.mark.parametrize("update", [through_data, assigned, lambda *_: None], ids=["written", "assigned", "frozen"])
+@pytest.mark.parametrize("initialize", [copy_state, assign_clones])
+@pytest.mark.usefixtures("large_models")
+def test_a_teacher_that_a_flag_outside_the_model_initializes_once_stays_initialized(initialize, update, options):
+    def make():
+        pending = [initialize]
+
+        def initialize_and_update(key, query):
+            if pending:
+                pending.pop()(key, query)
+            update(key, other)
+
+        other = Encoder()
+        return with_momentum(initialize_and_update, is_outside=True)
+
+    assert assert_trains_as_plain(make, **options).runtime.rehearsals.seconds > 0
+
+
 def test_a_profile_does_not_move_a_teacher():
     model, loss, teacher = with_momentum(through_data, is_outside=True)
     before = copy.deepcopy(teacher)
