@@ -100,6 +100,34 @@ def read_after_the_update(tokens, mask, notes):
     return tokens
 
 
+def pool_with_vmap(tokens, mask, notes):
+    notes.terms.append(0.1 * torch.vmap(lambda text, real: (text * real[:, None]).sum(0))(tokens, mask).sin().mean())
+    return tokens
+
+
+def log_the_gradient_of_used_tokens(tokens, mask, notes):
+    """The real tokens have been used before the hook, and the padding is used after it."""
+    used = tokens.tanh()
+    if tokens.requires_grad:
+        tokens.register_hook(lambda gradient: _log(notes, gradient.norm()))
+    notes.terms.append(0.1 * tokens.square().mean())
+    return used
+
+
+def scale_by_a_running_mean(tokens, mask, notes):
+    scale = torch.ones(tokens.size(-1), dtype=tokens.dtype)
+    scaled = (tokens - scale) * scale
+    scale.data.mul_(0.9)
+    return scaled
+
+
+def branch_on_the_type_in_a_hook(tokens, mask, notes):
+    layer = torch.nn.Identity()
+    layer.register_forward_hook(lambda _, __, output: output if type(output) is torch.Tensor else 2 * output)
+    return layer(tokens)
+
+
+RARE_CHANGES = pool_with_vmap, log_the_gradient_of_used_tokens, scale_by_a_running_mean, branch_on_the_type_in_a_hook
 CHANGES = (
     *(read_the_padding, read_the_last_column, log_the_padding, export_all, log_a_masked_metric, log_in_inference_mode),
     *(mix_samples, mix_positions, center_on_all_tokens, widen_the_mask, write_through_a_view, zero_the_padding),
@@ -122,6 +150,8 @@ class LateChanges:
         for change in draw.sample(CHANGES, draw.choice([0, 1, 1, 2])):
             first = draw.randrange(1, num_steps)
             self._steps[change] = range(first, draw.choice([first + 1, num_steps, num_steps]))
+        if draw.random() < 0.25:
+            self._steps[draw.choice(RARE_CHANGES)] = range(draw.randrange(1, num_steps), num_steps)
         self.step, self.terms, self.logged, self.kept = 0, [], [], []
         if hasattr(encoder, "tokens"):
             self._tokens, encoder.tokens = encoder.tokens, self._changed_tokens
