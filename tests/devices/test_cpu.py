@@ -46,7 +46,7 @@ for prepare in (lambda: None, lambda: make_device(torch.device("cpu"), 2, "auto"
 def test_freed_memory_is_kept():
     done = subprocess.run([sys.executable, "-c", FAULTS], capture_output=True, text=True, check=True)
     without, with_device = map(int, done.stdout.split())
-    assert without > 20_000, "16 MiB a step, given back and faulted in again"
+    assert without > 5_000, "how much of a step's 16 MiB is given back depends on where torch's small objects lie"
     assert with_device < 1_000
 
 

@@ -28,11 +28,7 @@ class Substitute(Tensor):
     switch = "skip=False"
     _refuses_gradient = False
     __setattr__ = object.__setattr__  # the patched one is slower, and ``__torch_function__`` sees an assignment here
-
-    @property  # type: ignore[misc]
-    def __class__(self) -> type:
-        """Code that tests this takes the plain loop's branch. ``type`` and ``isinstance`` still find the subclass."""
-        return Tensor
+    __class__ = Tensor  # for code that tests it; ``type`` and ``isinstance`` still find the subclass
 
     def plain(self, cause: Any) -> Tensor:
         """Return the ordinary tensor with torch's values, strides, aliases and gradient. It is the same each time.

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from torch import nn
 
-from wavelet.engine.runner.budget.meter import Meter, Outcome, may_be_due_to_samples
+from wavelet.engine.runner.budget.meter import LossAndGradient, Meter, may_be_due_to_samples
 from wavelet.engine.runner.inside.history import ModuleHistory
 from wavelet.engine.runner.inside.modules import InsideModules, PlanAgain
 from wavelet.microbatches.independence import relative_difference
@@ -28,7 +28,7 @@ _MAX_DIFFERENCE = 0.25
 _DRIFT_FACTOR = 4
 """A loss may differ from call to call by itself. Microbatches are blamed for a difference of this many times that."""
 
-_Trial = Callable[[], Outcome | None]
+_Trial = Callable[[], LossAndGradient | None]
 """Rehearses a forward and a backward. The result is None if the loss raises."""
 
 
@@ -86,12 +86,12 @@ class LossComparison:
         changing = self._blamed(in_parts) if differs and not refused else []
         return Verdict(changing, refused, is_conclusive or differs is not None)
 
-    def _blamed(self, in_parts: Callable[[Collection[str]], Outcome | None]) -> list[str]:
+    def _blamed(self, in_parts: Callable[[Collection[str]], LossAndGradient | None]) -> list[str]:
         """Return the modules for which it matters how they are split, or all if that is so for none by itself."""
         suspects = self._used if len(self._used) > 1 else []
         return [name for name in suspects if _differs(partial(in_parts, [name]), partial(in_parts, ()))] or self._used
 
-    def _in_parts(self, batch: Any, refused: dict[str, str], regrouped: Collection[str]) -> Outcome | None:
+    def _in_parts(self, batch: Any, refused: dict[str, str], regrouped: Collection[str]) -> LossAndGradient | None:
         """Run a trial with other microbatches in the ``regrouped`` modules, and add to ``refused`` those that fail."""
         if refused:
             return None
@@ -106,7 +106,7 @@ class LossComparison:
 
     def _trial(
         self, batch: Any, saving: Callable[[], AbstractContextManager[None]], inside: InsideModules | None
-    ) -> Outcome | None:
+    ) -> LossAndGradient | None:
         try:
             with saving() if inside is None else self.meter.recomputing(self.recomputed):
                 return self.meter.outcome(batch, inside)
@@ -132,9 +132,9 @@ def _differs(candidate: _Trial, reference: _Trial) -> bool | None:
     return True if max(_distance(found, wanted), _distance(following, wanted)) > limit else None
 
 
-def _distance(found: Outcome, wanted: Outcome) -> float:
+def _distance(found: LossAndGradient, wanted: LossAndGradient) -> float:
     return max(relative_difference(wanted.loss, [found.loss]), relative_difference(wanted.gradient, [found.gradient]))
 
 
-def _tolerance(outcome: Outcome) -> float:
+def _tolerance(outcome: LossAndGradient) -> float:
     return min(_TOLERANCE_FACTOR * outcome.tolerance, _MAX_DIFFERENCE)

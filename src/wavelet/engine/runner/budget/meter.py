@@ -66,7 +66,7 @@ class MeasuredStep(NamedTuple):
     switches: Switches | None
 
 
-class Outcome(NamedTuple):
+class LossAndGradient(NamedTuple):
     """A loss and a linear sketch of its gradient, in float64, and the relative difference that is due to rounding."""
 
     loss: torch.Tensor
@@ -157,7 +157,7 @@ class Meter:
                 return run_loss(self._model, self._options, move(batch, None, copy=True))[0].detach()
         return None
 
-    def outcome(self, batch: Any, inside: InsideModules | None) -> Outcome:
+    def outcome(self, batch: Any, inside: InsideModules | None) -> LossAndGradient:
         """Rehearse a batch's forward and backward with torch's own operators, and without randomness."""
         with self._rehearsal(None) as rehearsal, eager():
             with RepeatableNoise() as noise:
@@ -166,7 +166,7 @@ class Meter:
                 if loss.requires_grad:
                     self._backward(loss, rehearsal, Watcher(), direct=False)
             gradient = torch.cat([_sketch(weight) for weight in self._model.parameters if weight.requires_grad])
-        return Outcome(loss.detach().cpu().double().reshape(1), gradient, tolerance_of(noise, self._device))
+        return LossAndGradient(loss.detach().cpu().double().reshape(1), gradient, tolerance_of(noise, self._device))
 
     def _find_hidden_writes(self, step: MeasuredStep, inside: InsideModules | None) -> None:
         """Watch a forward for writes, if the measurement that follows cannot be watched."""
