@@ -28,7 +28,8 @@ class Substitute(Tensor):
     switch = "skip=False"
     _refuses_gradient = False
     __setattr__ = object.__setattr__  # the patched one is slower, and ``__torch_function__`` sees an assignment here
-    __class__ = Tensor  # for code that tests it; ``type`` and ``isinstance`` still find the subclass
+    # This is for code that tests it. ``type`` and ``isinstance`` still find the subclass.
+    __class__ = Tensor  # type: ignore[assignment]
 
     def plain(self, cause: Any) -> Tensor:
         """Return the ordinary tensor with torch's values, strides, aliases and gradient. It is the same each time.
