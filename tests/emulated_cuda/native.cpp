@@ -4,9 +4,13 @@
 #include <c10/core/TensorImpl.h>
 #include <c10/core/impl/DeviceGuardImplInterface.h>
 #include <torch/csrc/distributed/c10d/reducer_timer.hpp>
+#include <torch/headeronly/version.h>
 
 #include <mutex>
 #include <unordered_map>
+
+// From torch 2.16 on, a lazy clone is an ordinary copy unless the allocator names its stream, as the caching one does.
+#define HAS_STREAM_INFO (TORCH_VERSION_MAJOR > 2 || TORCH_VERSION_MINOR >= 16)
 
 namespace {
 
@@ -43,6 +47,11 @@ c10::DataPtr on_device(c10::DataPtr memory, size_t size) {
 struct Allocator final : c10::Allocator {
   c10::DataPtr allocate(size_t size) override { return on_device(c10::GetDefaultCPUAllocator()->allocate(size), size); }
   void copy_data(void* to, const void* from, size_t size) const override { default_copy_data(to, from, size); }
+#if HAS_STREAM_INFO
+  std::optional<c10::AllocationStreamInfo> allocation_stream_info(const void*) const override {
+    return c10::AllocationStreamInfo{c10::Stream(c10::Stream::DEFAULT, device), 0, false};
+  }
+#endif
 };
 
 struct OneStream final : c10::impl::DeviceGuardImplInterface {
@@ -61,6 +70,10 @@ struct OneStream final : c10::impl::DeviceGuardImplInterface {
   void record(void**, const c10::Stream&, const c10::DeviceIndex, const c10::EventFlag) const override {}
   void block(void*, const c10::Stream&) const override {}
   bool queryEvent(void*) const override { return true; }
+#if HAS_STREAM_INFO
+  void waitStream(const c10::Stream&, const c10::Stream&) const override {}
+  void* getStreamNativeHandle(const c10::Stream) const override { return nullptr; }
+#endif
 };
 
 struct Present final : at::CUDAHooksInterface {
