@@ -1,8 +1,8 @@
 """Keeps the operands of a block's call as they are, for its backward and for a replay of the tape.
 
 They are shared with lazy clones, so a write moves the written tensor to a new address. That shows each write without a
-wait for the GPU. But CUDA graphs need their weights to stay, so `LiveOperands` moves the clones first. Where torch makes
-an ordinary copy instead, as for an allocator that does not name its stream, the values are compared.
+wait for the GPU. But CUDA graphs need their weights to stay, so `LiveOperands` moves the clones first. Where torch
+makes an ordinary copy instead, as for an allocator that does not name its stream, the values are compared.
 """
 
 from collections.abc import Iterator, Sequence
