@@ -21,7 +21,7 @@ import resource, threading, torch
 from wavelet.devices import make_device
 
 def step():
-    held = [torch.ones(2**18) for _ in range(16)]
+    held = [bytearray(2**20) for _ in range(16)]  # the small objects between tensors would pin the heap by chance
 
 def count():
     for _ in range(3):
@@ -46,7 +46,7 @@ for prepare in (lambda: None, lambda: make_device(torch.device("cpu"), 2, "auto"
 def test_freed_memory_is_kept():
     done = subprocess.run([sys.executable, "-c", FAULTS], capture_output=True, text=True, check=True)
     without, with_device = map(int, done.stdout.split())
-    assert without > 5_000, "how much of a step's 16 MiB is given back depends on where torch's small objects lie"
+    assert without > 20_000, "16 MiB a step, given back and faulted in again"
     assert with_device < 1_000
 
 
