@@ -20,6 +20,7 @@ from torch.nn.parameter import is_lazy
 from torch.overrides import TorchFunctionMode
 
 from wavelet._utils._torch.ambient import Bystander, dynamo_callback, never_compiled
+from wavelet._utils._torch.copy_on_write import num_other_users
 from wavelet._utils._torch.dropped_arguments import with_dropped_arguments
 from wavelet._utils._torch.interception import outside_transforms, without_modes
 from wavelet._utils._torch.tensors import has_storage, inner_tensors, without_dispatch_modes
@@ -33,6 +34,7 @@ _OVERWRITING = frozenset(
 )
 """The names of functions that give their targets values which do not depend on the earlier ones."""
 _ASKING_FOR_FACTS = frozenset("__get__ __len__ size dim numel stride is_floating_point".split())  # noqa: SIM905
+"""The names of functions that read none of a tensor's values. ``__get__`` stands for all its properties."""
 
 
 class Written:
@@ -127,7 +129,10 @@ class WriteLog(TorchFunctionMode, Bystander):
         is_new = all(storage in self._ignored for storage in old) and id(tensor) not in self.written.assigned
         if is_conversion or is_new or id(tensor) in self._restored or is_called_by_fsdp():
             return
-        if id(tensor) in self.written.assigned or any(storage in self._read for storage in old):
+        was_read = any(storage in self._read for storage in old)
+        # Another tensor can still read the old memory, or swap it back in.
+        may_be_read = not has_own_storage(tensor) or num_other_users(tensor) > 0
+        if id(tensor) in self.written.assigned or was_read or may_be_read:
             self.num_weight_writes += isinstance(tensor, nn.Parameter)
             self._keep_data(tensor)
         else:  # the new memory stays, so later writes to it must be undone

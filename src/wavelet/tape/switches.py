@@ -40,4 +40,6 @@ def require_boolean(name: str, value: Any) -> None:
 def flag_for(name: str, value: Any) -> str:
     """Return the flag of ``wavelet run`` that sets an argument of `wavelet.patch`."""
     word = name.replace("_", "-")
-    return f"--{word}" if value is True else f"--no-{word}" if value is False else f"--{word}={value}"
+    if isinstance(value, bool):
+        return f"--{word}" if value else f"--no-{word}"
+    return f"--{word}={value}"

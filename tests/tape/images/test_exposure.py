@@ -251,6 +251,12 @@ def test_a_compiled_loss_gets_the_output():
     assert_as_plain(Network(), lambda model: compiled(model(pixels())).backward())
 
 
+@pytest.mark.parametrize("transform", [torch.vmap, torch.func.grad])
+def test_a_transform_gets_the_output_with_its_gradient(transform):
+    transformed = transform(lambda maps: maps.sin().sum())
+    assert_as_plain(Network(), lambda model: transformed(model(pixels())).square().mean().backward())
+
+
 def test_code_that_takes_a_tensor_unseen_raises_where_it_would_lose_a_gradient():
     maps = wavelet.optimize(Network())(pixels())
     assert type(maps) is ImageTensor

@@ -26,7 +26,12 @@ _set_class = vars(object)["__class__"].__set__
 
 
 class _Monitor(threading.local):
-    """The tool's number, and for each thread the substitute inside a call of ``type``, with its true class."""
+    """The state of the monitoring.
+
+    Attributes:
+        tool: Wavelet's number in `sys.monitoring`, for all threads; None while it has none.
+        disguised: The substitute that this thread is passing to ``type``, and its true class.
+    """
 
     tool: int | None = None
     disguised: tuple[Substitute, type] | None = None

@@ -76,7 +76,10 @@ def _release_pages(mapped: Tensor) -> None:
 
 
 def _privately_mapped_checkpoints(addresses: Collection[int]) -> list[tuple[int, int]]:
-    """Return the ranges of those that hold an address. psutil would count every page, which takes 20 times as long."""
+    """Return the address range of each privately mapped checkpoint that holds one of these addresses.
+
+    psutil would count every page, which takes 20 times as long.
+    """
     mappings = re.findall(rb"^(\w+)-(\w+) ...p \S+ \S+ \d+ +(/.*)", Path("/proc/self/maps").read_bytes(), re.MULTILINE)
     spans = [(int(start, 16), int(end, 16), path) for start, end, path in mappings]
     return [

@@ -28,7 +28,7 @@ class Substitute(Tensor):
     switch = "skip=False"
     _refuses_gradient = False
     __setattr__ = object.__setattr__  # the patched one is slower, and ``__torch_function__`` sees an assignment here
-    # This is for code that tests it. ``type`` and ``isinstance`` still find the subclass.
+    # Code that tests ``__class__`` takes the plain loop's branch. ``type`` and ``isinstance`` still find the subclass.
     __class__ = Tensor  # type: ignore[assignment]
 
     def plain(self, cause: Any) -> Tensor:

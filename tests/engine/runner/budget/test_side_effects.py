@@ -164,6 +164,24 @@ def test_a_teacher_that_a_flag_outside_the_model_initializes_once_stays_initiali
     assert assert_trains_as_plain(make, **options).runtime.rehearsals.seconds > 0
 
 
+@pytest.mark.parametrize("options", [{"budget": AMPLE}, {"microbatches": "auto"}], ids=["budget", "microbatches"])
+@pytest.mark.usefixtures("large_models")
+def test_an_average_that_the_loss_swaps_in_and_out_leaves_the_weight_as_it_was(options):
+    def make():
+        teacher, average = Encoder().requires_grad_(False), torch.randn(32 * WIDTH, WIDTH)
+        weight = teacher.blocks[0][0].weight
+
+        def loss(model, batch):
+            own, weight.data = weight.data, average
+            targets = teacher(batch)
+            weight.data = own
+            return F.mse_loss(model(batch), targets)
+
+        return Encoder(), loss, weight
+
+    assert assert_trains_as_plain(make, **options).runtime.rehearsals.seconds > 0
+
+
 def test_a_profile_does_not_move_a_teacher():
     model, loss, teacher = with_momentum(through_data, is_outside=True)
     before = copy.deepcopy(teacher)
