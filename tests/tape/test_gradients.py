@@ -147,11 +147,39 @@ def test_looking_at_the_node_is_no_hook():
     assert_same(program)
 
 
-def test_the_gradient_of_attention_weights_that_have_hidden_the_padding_is_refused():
-    model = wavelet.optimize(Encoder(is_eager=True))
-    loss = of_real(run(model))
-    with pytest.raises(wavelet.LazyTensorError, match="attention weights"):
-        grad(loss, model.layers[0].weights)
+@with_each_loss
+@pytest.mark.parametrize("dropout", [0.0, 0.3])
+def test_attention_weights_that_have_hidden_the_padding_get_its_values_in_their_gradient(loss, dropout):
+    def program(model):
+        value, weights = loss(run(model)), [layer.weights for layer in model.layers]
+        found = grad(value, weights, create_graph=True)
+        weights[0].retain_grad()
+        return found, gradients(model, value + sum(each.square().sum() for each in found)), weights[0].grad
+
+    assert_same(program, lambda: Encoder(dropout=dropout, is_eager=True), fast_dropout=False)
+
+
+POOLINGS = {
+    "matmul": lambda weights, tokens: weights[:, None] @ tokens,
+    "transposed": lambda weights, tokens: tokens.mT @ weights[..., None],
+    "einsum": lambda weights, tokens: torch.einsum("bt,btf->bf", weights, tokens),
+    "baddbmm": lambda weights, tokens: torch.baddbmm(torch.ones(1), weights[:, None], tokens, alpha=-3),
+    "mul": lambda weights, tokens: (tokens * weights[..., None]).sum(1),
+}
+
+
+@pytest.mark.parametrize("pool", POOLINGS.values(), ids=POOLINGS)
+@pytest.mark.parametrize("has_16_bits", [False, True])
+def test_so_do_the_weights_of_a_pooling(pool, has_16_bits):
+    def program(model):
+        with torch.autocast("cpu", enabled=has_16_bits):
+            tokens = run(model)
+            weights = tokens.mean(-1).masked_fill(~REAL, -torch.inf).softmax(-1)
+            loss = pool(weights, tokens).add_(1).square().sum()
+        return grad(loss, weights, retain_graph=True), gradients(model, loss)
+
+    (cause,) = assert_same(program, tolerance=3e-2 if has_16_bits else 1e-4).replays
+    assert "grad" in str(cause)
 
 
 def test_a_hidden_score_still_has_its_derivative_under_label_smoothing():

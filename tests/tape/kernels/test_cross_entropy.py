@@ -4,7 +4,6 @@ import pytest
 import torch
 from torch.nn import functional as F
 
-import wavelet
 from wavelet.tape.kernels import cross_entropy
 
 from ..models import LABELS, REAL, Encoder, assert_same, gradients, run
@@ -96,11 +95,29 @@ def test_a_metric_that_reads_the_logits_again_ends_the_fusion():
     assert assert_same(program, large_head, replays=False).kernels[FUSED] == 1
 
 
-def test_the_gradient_of_fused_logits_is_refused_and_the_switch_gives_it():
+@pytest.mark.parametrize("is_frozen", [False, True])
+@pytest.mark.parametrize("has_16_bits", [False, True])
+def test_fused_logits_and_their_views_get_their_gradients_after_the_loss(is_frozen, has_16_bits):
+    def program(model):
+        model.head.requires_grad_(not is_frozen)
+        with torch.autocast("cpu", enabled=has_16_bits):
+            logits = run(model)
+            shifted = logits[:, :-1].contiguous().float().flatten(0, 1)
+            loss = F.cross_entropy(shifted, LABELS[:, 1:].flatten())
+        found = torch.autograd.grad(loss, [logits, shifted], retain_graph=True)
+        shifted.register_hook(lambda gradient: 2 * gradient)
+        logits.retain_grad()
+        return found, gradients(model, loss), logits.grad
+
+    assert assert_same(program, large_head, tolerance=3e-2 if has_16_bits else 1e-5).kernels[FUSED] == 1
+
+
+def test_a_penalty_on_the_gradient_of_fused_logits():
     def program(model):
         logits = run(model)
-        return torch.autograd.grad(shifted_loss(logits), logits)
+        loss = shifted_loss(logits, reduction="sum")
+        (gradient,) = torch.autograd.grad(loss, logits, create_graph=True)
+        penalty = (gradient * torch.arange(logits.size(-1)).sin()).sum().square()
+        return torch.autograd.grad(penalty, logits, retain_graph=True), gradients(model, penalty + logits.mean())
 
-    with pytest.raises(wavelet.LazyTensorError, match="model, chunk_loss=False"):
-        program(wavelet.optimize(large_head()))
-    assert_same(program, large_head, chunk_loss=False)
+    assert assert_same(program, large_head).kernels[FUSED] == 1

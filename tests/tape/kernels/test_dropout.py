@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from torch.autograd import forward_ad
 from torch.nn import functional as F
 
 import wavelet
@@ -100,6 +101,30 @@ def test_dropout_that_is_repeated_outside_a_forward_gets_the_forwards_masks(plac
     torch.set_rng_state(model.state)
     assert_close(place(model.drop, F.linear(inputs, model.layer.weight, model.layer.bias).detach()), first)
     assert torch.rand(1) == after_first
+
+
+def by_dual_numbers(model, x):
+    with forward_ad.dual_level():
+        return forward_ad.unpack_dual(model(forward_ad.make_dual(x, x))).primal
+
+
+TRANSFORMS = {
+    "jvp": PLACES["jvp"],
+    "vjp": lambda model, x: torch.func.vjp(model, x)[0],
+    "dual numbers": by_dual_numbers,
+}
+
+
+@pytest.mark.parametrize("transform", TRANSFORMS.values(), ids=TRANSFORMS)
+def test_a_forward_that_repeats_a_transform_gets_its_masks(transform):
+    model, inputs = wavelet.optimize(Dropping()), torch.randn(4, 9, 32, requires_grad=True)
+    state = torch.get_rng_state()
+    first, after_first = transform(model, inputs), torch.rand(1)
+    torch.set_rng_state(state)
+    assert_close(model(inputs), first)
+    assert (torch.rand(1), wavelet.savings(model).kernels) == (after_first, {})
+    model(inputs)
+    assert {"fast dropout", "fast attention"} <= set(wavelet.savings(model).kernels)
 
 
 def test_a_run_that_begins_anew_from_the_same_seed_gets_torchs_masks():

@@ -3,7 +3,7 @@
 import copy
 import gc
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import lru_cache, partial
 from typing import Any
 
@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from wavelet._utils._torch.ambient import dynamo_callback, has_usual_dispatch, never_compiled, num_function_modes
-from wavelet._utils._torch.interception import saved_tensor_hooks
+from wavelet._utils._torch.interception import has_forward_derivatives, is_in_transform, saved_tensor_hooks
 from wavelet._utils._torch.modules import child_table, forward_hooks_of, has_any_hooks, is_cache, parameter_table
 from wavelet._utils._torch.replacements import replaced_operator
 from wavelet.batch import cost
@@ -23,6 +23,7 @@ from wavelet.tape.forward import ForwardPass, ModelState, here
 from wavelet.tape.hints.learning import layer_of
 from wavelet.tape.hints.padding import CallFrame, named_tensors
 from wavelet.tape.images.gate import are_large_images
+from wavelet.tape.kernels.repeated_masks import noting_torchs_masks
 from wavelet.tape.lazy.parts import Packed
 from wavelet.tape.lazy.rows import LazyRows
 from wavelet.tape.lazy.strides import CONTIGUOUS
@@ -103,9 +104,11 @@ def _call_outermost(original: _Call, module: Any, claim: Claim, args: Any, kwarg
     obstacle = claim.obstacle or _obstacle(module, model, large, has_cache=has_cache)
     if obstacle := obstacle or (against_programs(model, module) if is_passive else ""):
         savings.unoptimized[obstacle] += 1
+        is_transformed = obstacle == _OBSERVED and (is_in_transform() or has_forward_derivatives())
         here.is_idle = True
         try:
-            return original(module, *args, **kwargs)
+            with noting_torchs_masks(model) if is_transformed else nullcontext():
+                return original(module, *args, **kwargs)
         finally:
             here.is_idle = False
     against_packing = _against_packing(model, shows_all_tokens=shows_all_tokens)

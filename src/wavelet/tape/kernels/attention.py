@@ -24,7 +24,7 @@ from wavelet.devices.attention.portable import PortableAttention
 from wavelet.devices.attention.problem import Dropout, Ranges
 from wavelet.tape.auditing import audit
 from wavelet.tape.forward import ForwardPass, handles
-from wavelet.tape.kernels.repeated_masks import draw_attention_mask
+from wavelet.tape.kernels.repeated_masks import draw_attention_mask, has_fast_masks
 from wavelet.tape.lazy.parts import with_dims
 from wavelet.tape.lazy.tokens import RealTokens
 from wavelet.tape.recording.held import HeldTensor, hold_shared
@@ -81,8 +81,7 @@ class AttentionPlan:
     @classmethod
     def of(cls, forward: ForwardPass, given: Arguments, *, is_in_forward: bool = True) -> AttentionPlan | None:
         """Return None for a call that the kernel does not support, or that is too small."""
-        switches = forward.switches
-        if not switches.fast_attention or (given.dropout_p and not (switches.fast_dropout and is_in_forward)):
+        if not forward.switches.fast_attention or (given.dropout_p and not (is_in_forward and has_fast_masks(forward))):
             return None
         if Arguments.if_supported(given, {}, is_packed=True) is None:
             return None

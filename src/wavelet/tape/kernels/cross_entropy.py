@@ -27,23 +27,14 @@ _BLOCK_ELEMENTS = 2**20
 
 
 def label_log_probabilities(
-    forward: ForwardPass,
-    features: Tensor,
-    weight: Tensor,
-    bias: Tensor | None,
-    labels: Tensor,
-    dtype: torch.dtype,
-    *,
-    transposes: bool,
+    forward: ForwardPass, features: Tensor, weight: Tensor, bias: Tensor | None, labels: Tensor
 ) -> Tensor:
-    """Return each token's log-probability of its label, in float32, for logits that are computed in ``dtype``."""
+    """Return each token's log-probability of its label, in float32, for the logits of ``F.linear``."""
     count = len(labels)
-    features, weight = features.to(dtype), (weight if transposes else weight.t()).to(dtype)
     with torch.autocast(features.device.type, enabled=False):
         if (num_rows := num_rows_for(features, len(weight))) > count:
             features, labels = extended(features, num_rows), extended(labels, num_rows)
-        operands = features, weight, None if bias is None else bias.to(dtype)
-        scores = apply_own(FusedCrossEntropy, *operands, labels, forward, torch.is_grad_enabled())
+        scores = apply_own(FusedCrossEntropy, features, weight, bias, labels, forward, torch.is_grad_enabled())
     forward.savings.kernels["fused cross-entropy"] += 1
     return scores[:count]
 

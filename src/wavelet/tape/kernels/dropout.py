@@ -7,14 +7,13 @@ from torch.nn import functional as F
 
 from wavelet._utils._torch.tensors import is_plain_memory
 from wavelet.tape.forward import ForwardPass, handles, here
-from wavelet.tape.kernels.repeated_masks import draw_mask
+from wavelet.tape.kernels.repeated_masks import draw_mask, has_fast_masks
 
 
 def takes_dropout(values: Tensor) -> bool:
     """Whether values like these get the fast dropout here. Outside a forward, torch's dropout runs."""
     forward = here.forward
-    is_on = forward is not None and forward.switches.fast_dropout
-    return is_on and is_plain_memory(values) and values.is_floating_point()
+    return forward is not None and is_plain_memory(values) and values.is_floating_point() and has_fast_masks(forward)
 
 
 @handles(F.dropout)

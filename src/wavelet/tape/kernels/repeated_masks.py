@@ -1,14 +1,15 @@
-"""Gives torch's own dropout the fast mask of a random state from which an optimized forward has drawn one.
+"""Gives dropout the same mask from the same random state, although only an optimized forward has fast masks.
 
 A reversible network restores the random state to repeat its dropout, and may do so in a backward, under a transform or
-outside any module. No handler of a forward sees that call, so it is recognized by the seed that it would draw.
+outside any module. No handler of a forward sees that call, so it is recognized by the seed that it would draw,
+and gets the fast mask. If a transform of the model has drawn first, the forward gets torch's mask in the same way.
 """
 
 import math
 import weakref
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from typing import NamedTuple
 
 import torch
@@ -28,20 +29,26 @@ _MAX_STEPS = 8
 
 
 class _Drawn(NamedTuple):
-    """A fast mask, of which ``kept()`` gives the elements."""
+    """A fast mask, of which ``kept()`` gives the elements, or one of torch's, which has None there."""
 
     rate: float
     size: int
-    kept: Callable[[], Tensor]
+    kept: Callable[[], Tensor] | None
     step: int
 
 
 class _RecentMasks:
-    """The latest fast masks of the process, by their seeds."""
+    """The latest masks of the process's optimized models, by their seeds.
+
+    Attributes:
+        num_transforms: How many calls of such models are running under a transform.
+    """
 
     def __init__(self) -> None:
         self._by_seed: OrderedDict[int, _Drawn] = OrderedDict()
         self._step = 0
+        self._last_step_of_torchs = -math.inf
+        self.num_transforms = 0
 
     def install(self, stack: ExitStack) -> None:
         stack.callback(self._by_seed.clear)
@@ -49,23 +56,40 @@ class _RecentMasks:
         stack.callback(remove_step_listener, self._count_step)
         intercept_bernoulli(stack, self._repeat)
 
-    def add(self, mask: Mask, shape: Sequence[int], kept: Callable[[], Tensor]) -> None:
-        self._by_seed[mask.seed] = _Drawn(mask.rate, math.prod(shape), kept, self._step)
-        self._by_seed.move_to_end(mask.seed)
+    def add(self, seed: int, rate: float, shape: Sequence[int], kept: Callable[[], Tensor] | None) -> None:
+        self._by_seed[seed] = _Drawn(rate, math.prod(shape), kept, self._step)
+        self._by_seed.move_to_end(seed)
         if len(self._by_seed) > _MAX_MASKS:
             self._by_seed.popitem(last=False)
+
+    def is_next_torchs(self) -> bool:
+        if self._step - self._last_step_of_torchs > _MAX_STEPS:  # which spares most programs a look at the state
+            return False
+        drawn = self._recent(_next_seed())
+        return drawn is not None and drawn.kept is None
 
     def _count_step(self, *_: object) -> None:
         self._step += 1
 
+    def _recent(self, seed: int) -> _Drawn | None:
+        drawn = self._by_seed.get(seed)
+        return drawn if drawn is not None and self._step - drawn.step <= _MAX_STEPS else None
+
     def _repeat(self, shape: torch.Size, probability: float) -> Tensor | None:
-        drawn = self._by_seed.get(draw_seed(torch.default_generator.clone_state()))
-        if drawn is None or self._step - drawn.step > _MAX_STEPS:
-            return None
-        if (probability, shape.numel()) != (1 - drawn.rate, drawn.size):
-            return None
-        draw_seed()  # so that the next mask is found too
-        return drawn.kept().reshape(shape)
+        drawn = self._recent(seed := _next_seed())
+        if drawn is not None and drawn.kept is not None:
+            if (probability, shape.numel()) != (1 - drawn.rate, drawn.size):
+                return None
+            draw_seed()  # so that the next mask is found too
+            return drawn.kept().reshape(shape)
+        if self.num_transforms:
+            self.add(seed, 1 - probability, shape, None)
+            self._last_step_of_torchs = self._step
+        return None
+
+
+def _next_seed() -> int:
+    return draw_seed(torch.default_generator.clone_state())
 
 
 _RECENT = _RecentMasks()
@@ -73,11 +97,27 @@ _PATCH = Patch("repeated masks", _RECENT.install)
 _patching_models: weakref.WeakSet[ModelState] = weakref.WeakSet()
 
 
+def has_fast_masks(forward: ForwardPass) -> bool:
+    """Whether the forward's next dropout on a CPU gets a fast mask."""
+    return forward.switches.fast_dropout and not _RECENT.is_next_torchs()
+
+
+@contextmanager
+def noting_torchs_masks(model: ModelState) -> Iterator[None]:
+    """Remember the random states from which torch draws masks, while it runs the model under a transform."""
+    _keep_patched(model)
+    _RECENT.num_transforms += 1
+    try:
+        yield
+    finally:
+        _RECENT.num_transforms -= 1
+
+
 def draw_mask(forward: ForwardPass, rate: float, shape: Sequence[int]) -> Mask:
     """Draw the mask for dropout on a tensor of this dense shape."""
     _keep_patched(forward.model)
     mask = Mask.draw(rate)
-    _RECENT.add(mask, shape, lambda: mask.kept(shape))
+    _RECENT.add(mask.seed, rate, shape, lambda: mask.kept(shape))
     return mask
 
 
@@ -86,12 +126,12 @@ def draw_attention_mask(forward: ForwardPass, rate: float, scores_shape: tuple[i
     _keep_patched(forward.model)
     mask = Mask.draw(rate)
     dropout = Dropout(*mask)
-    _RECENT.add(mask, scores_shape, lambda: torch.from_numpy(dropout.kept(*dropout.tags(scores_shape))))
+    _RECENT.add(mask.seed, rate, scores_shape, lambda: torch.from_numpy(dropout.kept(*dropout.tags(scores_shape))))
     return dropout
 
 
 def _keep_patched(model: ModelState) -> None:
-    """The patch begins with a model's first fast mask, so that the dropout of small models pays nothing for it."""
+    """The patch begins with a model's first fast mask or transform, so that small models pay nothing for it."""
     if model not in _patching_models:
         _patching_models.add(model)
         _PATCH.apply_during_life_of(model)

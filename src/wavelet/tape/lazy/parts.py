@@ -1,6 +1,7 @@
 """The two forms in which a lazy tensor holds what is known of its values."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -14,10 +15,14 @@ class FinalZeros:
     """Says of the result of a softmax, and of what only scales or moves it, that no gradient passes through its zeros.
 
     So a product of such a zero with an unknown value is known. The gradient at that zero is then made up, and must
-    not be shown, although it goes nowhere.
+    be corrected before it is shown, although it goes nowhere.
+
+    Attributes:
+        corrections: One for each such product. It takes the cause of a replay.
     """
 
-    were_used = False
+    def __init__(self) -> None:
+        self.corrections: list[Callable[[Any], None]] = []
 
 
 class Packed:
@@ -102,7 +107,7 @@ class Packed:
         """Return what is still needed once the tensor has its true value: the pieces that may get a gradient."""
         part = self.without_values()
         part.rows.pieces = [piece for piece in self.pieces if piece.values.requires_grad]
-        part.rows.bypass = self.rows.bypass
+        part.rows.bypass, part.rows.refusal = self.rows.bypass, self.rows.refusal
         return part
 
     def without_values(self) -> Packed:

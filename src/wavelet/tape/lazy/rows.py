@@ -34,6 +34,13 @@ class RowPiece(NamedTuple):
     values: Tensor
 
 
+class Bypass(NamedTuple):
+    """A piece of zeros that stands for rows in the graph. It gets their gradient once ``is_watched`` is set."""
+
+    piece: RowPiece
+    is_watched: threading.Event
+
+
 class WaitingStep(NamedTuple):
     """An operator that has not run yet.
 
@@ -57,19 +64,21 @@ class LazyRows:
         like: A tensor with the dtype, the graph and the shape of one row. It has all rows, or none while they wait.
         step: The operator that computes the rows, or None once all are computed.
         pieces: All that was computed. A gradient of these rows is the sum of the gradients of the pieces.
-        bypass: If a fused kernel or a program has used the rows in a way that gives no piece its gradient, the
-            arguments of the `LazyTensorError` for code that asks for that.
+        bypass: If a fused kernel has used some rows without computing them, how they can still get their gradient.
+        refusal: If a program has used the rows in a way that gives them no gradient, the cause of the
+            `LazyTensorError` for code that asks for that.
         depth: The number of operators that wait in the longest chain up to these rows.
     """
 
-    __slots__ = "bypass", "depth", "like", "pieces", "step"
+    __slots__ = "bypass", "depth", "like", "pieces", "refusal", "step"
 
     def __init__(self, values: Tensor, step: WaitingStep | None = None, depth: int = 0) -> None:
         self.like = values
         self.step = step
         self.depth = depth
         self.pieces = [] if step else [RowPiece(None, values)]
-        self.bypass: tuple[str, str] | None = None
+        self.bypass: Bypass | None = None
+        self.refusal = ""
 
     @classmethod
     def of(

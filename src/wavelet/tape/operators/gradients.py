@@ -29,11 +29,20 @@ def _pieces(tensor: LazyTensor, cause: Any) -> list[RowPiece]:
     if version_of(value) != tensor.settled_version:  # the pieces belong to the value before that write
         return []
     part = tensor.part
-    if part.zeros is not None and part.zeros.were_used:
-        raise LazyTensorError("the gradient of attention weights was asked for after they had skipped the padding")
-    if type(part) is Packed and part.rows.bypass is not None:
-        raise LazyTensorError(*part.rows.bypass)
-    return [piece for piece in part.pieces if piece.values.requires_grad]
+    while part.zeros is not None and part.zeros.corrections:
+        part.zeros.corrections.pop()(cause)
+    if type(part) is Packed and part.rows.refusal:
+        raise LazyTensorError(part.rows.refusal)
+    return _watched_pieces(part)
+
+
+def _watched_pieces(part: KnownPart) -> list[RowPiece]:
+    """Return the pieces that have a graph, in the order in which they were made."""
+    pieces = [piece for piece in part.pieces if piece.values.requires_grad]
+    if type(part) is Packed and (bypass := part.rows.bypass) is not None:
+        bypass.is_watched.set()
+        pieces.insert(0, bypass.piece)
+    return pieces
 
 
 def _sources(tensor: Any, cause: Any) -> list[_Source]:
@@ -147,7 +156,7 @@ def _get_node(func: Any, tensor: LazyTensor) -> Any:
     if tensor.cell.value is None and not tensor.part.like.requires_grad:
         return None
     node: Any = tensor.plain(func).grad_fn
-    pieces = [piece for piece in tensor.part.pieces if piece.values.requires_grad]
+    pieces = _watched_pieces(tensor.part)
     if node is not None and pieces and not node.metadata.get("wavelet"):
         node.metadata["wavelet"] = True
         # A node keeps all hooks of one kind in one table, which a handle shows.

@@ -19,7 +19,7 @@ from wavelet.tape.forward import ForwardPass
 from wavelet.tape.hints.learning import layer_of
 from wavelet.tape.kernels.attention import AttentionPlan
 from wavelet.tape.kernels.products import multiply_rows
-from wavelet.tape.kernels.repeated_masks import draw_mask
+from wavelet.tape.kernels.repeated_masks import draw_mask, has_fast_masks
 from wavelet.tape.lazy.tensor import LazyTensor
 from wavelet.tape.lazy.tokens import RealTokens
 from wavelet.tape.operators.call import OperatorCall
@@ -58,8 +58,8 @@ def run_on_cpu(
     layers = [layer.key if layer.weight is None else layer_of(weights[layer.weight]) for layer in packed.layers]
     if not is_recomputation and not forward.experience.needing_all_rows.issuperset(layers):
         raise NoProgramError(_WAITS)
-    if packed.draws and not forward.switches.fast_dropout:
-        raise NoProgramError("the fast dropout is turned off")
+    if packed.draws and not has_fast_masks(forward):
+        raise NoProgramError("the dropout has torch's masks")
     plans = [_plan(forward, site, inputs, tokens, grid) for site in packed.attentions]
     rows = [rows_of(inputs[place], tokens, grid, dim) for place, dim in packed.row_inputs]
 

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from wavelet._utils._torch.copy_on_write import address_of, lazy_clones_on_gpu, storage_id_of
 from wavelet._utils._torch.tensors import version_of
-from wavelet.tape.recording.held import have_same_bits
+from wavelet.tape.recording.held import have_same_bits, repeat_write
 
 
 class HeldOperands:
@@ -60,10 +60,7 @@ class HeldOperands:
         for place, (tensor, operand) in enumerate(zip(self.tensors, operands, strict=True)):
             if not has_changed[place] or operand.is_inference() or not _has_same_form(tensor, operand):
                 continue
-            if storage_id_of(tensor) == self._storage_ids[place]:
-                operand.data.copy_(tensor.detach())
-            else:  # other memory was assigned to ``.data``, which a saved view does not follow
-                operand.data = tensor.detach().clone()
+            repeat_write(tensor, self._storage_ids[place], operand)
             if version_of(tensor) != self._versions[place]:
                 torch.autograd.graph.increment_version(operand)
 

@@ -161,7 +161,7 @@ class PackedProgram:
             shape.insert(dim, grid[1])
             parts.append(Packed(LazyRows(rows), tokens, (0, dim), shape, CONTIGUOUS if is_contiguous else None))
         for number in self._intermediates:
-            parts[number].rows.bypass = "the gradient of a cache that a program has filled was asked for", "skip=False"
+            parts[number].rows.refusal = "the gradient of a cache that a program has filled was asked for"
         return tuple(parts)
 
     def _self_test(self, program: Program, inputs: Sequence[Tensor], weights: Sequence[Tensor]) -> None:

@@ -54,14 +54,8 @@ class HeldTensor:
         return version_of(self.tensor) == self._version and not self._has_values()
 
     def repeat_unseen_write(self, stand_in: Tensor) -> None:
-        """Give a copy the operand's present values, in the way in which it got them: written, or assigned.
-
-        A saved view of the copy then shows what one of the operand would: the written values, but not assigned ones.
-        """
-        if storage_id_of(self.tensor) == self._storage_id and self.tensor.shape == stand_in.shape:
-            stand_in.data.copy_(self.tensor.data)
-        else:
-            stand_in.data = self.tensor.data
+        """Give a copy the operand's present values."""
+        repeat_write(self.tensor, self._storage_id, stand_in)
 
     def _has_values(self) -> bool:
         tensor, copy = self.tensor, self.copy
@@ -76,6 +70,17 @@ class HeldTensor:
         if 0 in copy.stride():
             tensor, copy = distinct_part(tensor), distinct_part(copy)
         return have_same_bits(tensor, copy)
+
+
+def repeat_write(tensor: Tensor, old_storage_id: int | None, stand_in: Tensor) -> None:
+    """Give an old copy of a tensor its present values, in the way in which it got them: written, or assigned.
+
+    A saved view of the copy then shows what one of the tensor would: the written values, but not assigned ones.
+    """
+    if storage_id_of(tensor) == old_storage_id and tensor.shape == stand_in.shape:
+        stand_in.data.copy_(tensor.data)
+    else:
+        stand_in.data = tensor.data
 
 
 class LateOperands:

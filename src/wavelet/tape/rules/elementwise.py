@@ -23,9 +23,9 @@ from wavelet.tape.rules.operands import (
     leading_part,
     on_rows,
     packed_part,
-    rely_on_zeros,
     zeros_of,
 )
+from wavelet.tape.rules.zeros import rely_on_zeros
 
 _MASKING = "mul multiply and logical_and or logical_or masked_fill where"
 _TAME = f"""{_MASKING} add sub rsub neg abs clamp clip clamp_min clamp_max maximum minimum max min relu sign eq ne
@@ -108,7 +108,7 @@ def elementwise_values(call: OperatorCall, *args: Any, **options: Any) -> Marked
             if (unknown_mask := dense.unknown(mask)) is not None:
                 unread = unread & ~unknown_mask
             unknown = unknown & ~unread
-            rely_on_zeros(mask)
+            values = rely_on_zeros(dense, values, mask, value, torch.mul)
         marks.append(unknown)
     return Marked(
         values,

@@ -1,5 +1,7 @@
 """Cross-entropy, which needs only the tokens that have a label, and which can fuse with an output layer that waits."""
 
+import threading
+from collections.abc import Sequence
 from typing import Any
 
 import torch
@@ -9,8 +11,9 @@ from torch.nn import functional as F
 from wavelet._utils._torch.ambient import Ambient
 from wavelet._utils._torch.interception import saved_tensor_hooks
 from wavelet.tape.kernels.cross_entropy import MIN_CLASSES, label_log_probabilities
+from wavelet.tape.kernels.logits_detour import LinearOperands, with_detour
 from wavelet.tape.lazy.parts import Packed, packed_along
-from wavelet.tape.lazy.rows import LazyRows, SelectedRows
+from wavelet.tape.lazy.rows import Bypass, LazyRows, RowPiece, SelectedRows
 from wavelet.tape.lazy.strides import CONTIGUOUS
 from wavelet.tape.lazy.tensor import LazyTensor
 from wavelet.tape.lazy.tokens import token_dims
@@ -75,9 +78,10 @@ def _fused(call: OperatorCall, logits: LazyRows, wanted: Tensor, labels: Tensor)
     needs_only_labels = options["weight"] is None and not options["label_smoothing"]
     if not is_worthwhile or not needs_only_labels or saved_tensor_hooks() is not None:
         return None
-    chain, rows, now = [], logits, Ambient.now()
+    chain: list[tuple[LazyRows, Tensor]] = []
+    rows, now = logits, Ambient.now()
     while (step := rows.step) is not None and not rows.pieces and rows.like.shape[1:].numel() == num_classes:
-        chain.append(rows)
+        chain.insert(0, (rows, wanted))
         if step.ambient.has_gradient != now.has_gradient:
             return None
         if step.role is not StepRole.KEEPS_VALUES or max(rows.like.shape[1:]) != num_classes:
@@ -96,15 +100,27 @@ def _fused(call: OperatorCall, logits: LazyRows, wanted: Tensor, labels: Tensor)
         return None
     weight, bias = (held.tensor if type(held) is HeldTensor else None for held in parameters)
     assert weight is not None
-    features = inputs.get(wanted).flatten(0, -2)
-    scores = label_log_probabilities(call.forward, features, weight, bias, labels, dtype, transposes=layer.transposes)
+    features, weight = inputs.get(wanted).flatten(0, -2), weight if layer.transposes else weight.t()
+    operands = features.to(dtype), weight.to(dtype), None if bias is None else bias.to(dtype)
+    scores = _with_bypasses(label_log_probabilities(call.forward, *operands, labels), operands, labels, chain)
     layer.count.add(len(labels), are_all=False)
     layer.was_fused = True
-    for bypassed in chain:
-        bypassed.bypass = "the gradient of logits was asked for after their loss was computed", "chunk_loss=False"
     # Each token has one column left, which is its label's. Autocast computes a cross-entropy in float32.
     loss = F.nll_loss(scores[:, None], torch.zeros_like(labels), reduction=options["reduction"])
     return loss if torch.is_autocast_enabled(loss.device.type) else loss.to(logits.like.dtype)
+
+
+def _with_bypasses(
+    scores: Tensor, layer: LinearOperands, labels: Tensor, chain: Sequence[tuple[LazyRows, Tensor]]
+) -> Tensor:
+    """Let the logits, and each view or cast of them in the ``chain``, get the gradient of their wanted rows."""
+    if not scores.requires_grad:
+        return scores
+    is_watched = threading.Event()
+    scores, stand_ins = with_detour(scores, layer, labels, [rows.like for rows, _ in chain], is_watched)
+    for (rows, wanted), stand_in in zip(chain, stand_ins, strict=True):
+        rows.bypass = Bypass(RowPiece(wanted, stand_in), is_watched)
+    return scores
 
 
 @rule("", F.ctc_loss)

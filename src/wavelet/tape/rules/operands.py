@@ -148,9 +148,3 @@ def has_final_zeros(factor: Any) -> bool:
 def zeros_of(value: Any) -> FinalZeros | None:
     """Return the `FinalZeros` of a lazy tensor that has some."""
     return value.part.zeros if type(value) is LazyTensor else None
-
-
-def rely_on_zeros(factor: Any) -> None:
-    """Note that the zeros of a factor have met unknown values."""
-    if (zeros := zeros_of(factor)) is not None:
-        zeros.were_used = True

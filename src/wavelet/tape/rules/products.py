@@ -4,6 +4,7 @@ A sum of products is unknown if one of its terms is. A term is known if a factor
 """
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -13,7 +14,10 @@ from wavelet.tape.lazy.parts import Marked
 from wavelet.tape.lazy.strides import CONTIGUOUS, is_dense, strides_of
 from wavelet.tape.operators.call import OperatorCall
 from wavelet.tape.operators.rulebook import rule
-from wavelet.tape.rules.operands import DenseOperands, either, has_final_zeros, rely_on_zeros, zeros_of
+from wavelet.tape.rules.operands import DenseOperands, either, has_final_zeros, zeros_of
+from wavelet.tape.rules.zeros import rely_on_zeros
+
+Summation = Callable[[Sequence[Tensor]], Tensor]
 
 
 @rule("matmul bmm mm")
@@ -22,18 +26,21 @@ def matrix_product(call: OperatorCall, left: Tensor, right: Tensor) -> Marked | 
     if min(left.dim(), right.dim()) < 2:
         return None
     dense = DenseOperands(call)
-    values = call.func(*dense.args)
+    values, unknown = _sum_of_products(dense, call.func(*dense.args), (left, right), _multiplied)
     is_folded = left.dim() == 2 < right.dim()  # torch may then compute the transposed product
-    return Marked(values, _unknown_of_product(dense, left, right), dense.tokens, None if is_folded else CONTIGUOUS)
+    return Marked(values, unknown, dense.tokens, None if is_folded else CONTIGUOUS)
 
 
 @rule("baddbmm")
 def added_product(call: OperatorCall, input: Tensor, batch1: Tensor, batch2: Tensor, **factors: float) -> Marked:
     """Add a bias to a product. Its hidden entries are not tracked."""
     dense = DenseOperands(call)
-    values = call.func(*dense.args, **dense.kwargs)
-    unknown = either([dense.unknown(input), _unknown_of_product(dense, batch1, batch2)])
-    return Marked(values, unknown, dense.tokens, CONTIGUOUS)
+
+    def summed(matrices: Sequence[Tensor]) -> Tensor:
+        return factors.get("alpha", 1) * _multiplied(matrices)
+
+    values, unknown = _sum_of_products(dense, call.func(*dense.args, **dense.kwargs), (batch1, batch2), summed)
+    return Marked(values, either([dense.unknown(input), unknown]), dense.tokens, CONTIGUOUS)
 
 
 @rule("einsum")
@@ -52,7 +59,7 @@ def einsum(call: OperatorCall, equation: str, *operands: Any) -> Marked | None:
         return torch.einsum(equation, *factors)
 
     strides = strides_of(values) if has_torchs_operands else None
-    return Marked(values, _unknown_of_sum(dense, operands, summed), dense.tokens, strides)
+    return Marked(*_sum_of_products(dense, values, operands, summed), dense.tokens, strides)
 
 
 @rule("conv1d")
@@ -71,20 +78,20 @@ def convolution(call: OperatorCall, input: Tensor, weight: Tensor, bias: Any = N
     return Marked(values, unknown, dense.tokens, None)
 
 
-def _unknown_of_product(dense: DenseOperands, left: Tensor, right: Tensor) -> Tensor | None:
-    def summed(factors: Sequence[Tensor]) -> Tensor:
-        first, second = factors
-        if first.size(-1) == second.size(-2):
-            return first @ second
-        return first.sum(-1, keepdim=True) * second.sum(-2, keepdim=True)  # one of them is broadcast along the sum
-
-    return _unknown_of_sum(dense, (left, right), summed)
+def _multiplied(factors: Sequence[Tensor]) -> Tensor:
+    first, second = factors
+    if first.size(-1) == second.size(-2):
+        return first @ second
+    return first.sum(-1, keepdim=True) * second.sum(-2, keepdim=True)  # one of them is broadcast along the sum
 
 
-def _unknown_of_sum(
-    dense: DenseOperands, operands: Sequence[Tensor], summed: Callable[[Sequence[Tensor]], Tensor]
-) -> Tensor | None:
-    """For each operand, sum its marks in its place. Another factor counts as 1, unless its zeros are final."""
+def _sum_of_products(
+    dense: DenseOperands, values: Tensor, operands: Sequence[Tensor], summed: Summation
+) -> tuple[Tensor, Tensor | None]:
+    """Return a result's values, and which of them are unknown.
+
+    For each operand, this sums its marks in its place. Another factor counts as 1, unless its zeros are final.
+    """
     marks = []
     for place, operand in enumerate(operands):
         if (unknown := dense.unknown(operand)) is None:
@@ -93,11 +100,15 @@ def _unknown_of_sum(
         factors[place] = unknown.float()
         other = operands[1 - place] if len(operands) == 2 else None
         if other is not None and _has_excusing_zeros(dense, other, operand):
-            rely_on_zeros(other)
+            values = rely_on_zeros(dense, values, other, operand, partial(_with_factor_at, place, summed))
             factors[1 - place] = dense.values(other).detach().abs().float()
         with torch.autocast(unknown.device.type, enabled=False):
             marks.append(summed(factors) != 0)
-    return either(marks)
+    return values, either(marks)
+
+
+def _with_factor_at(place: int, summed: Summation, weights: Tensor, factor: Tensor) -> Tensor:
+    return summed((weights, factor) if place else (factor, weights))
 
 
 def _has_excusing_zeros(dense: DenseOperands, factor: Tensor, other: Tensor) -> bool:
