@@ -127,7 +127,63 @@ def branch_on_the_type_in_a_hook(tokens, mask, notes):
     return layer(tokens)
 
 
-RARE_CHANGES = pool_with_vmap, log_the_gradient_of_used_tokens, scale_by_a_running_mean, branch_on_the_type_in_a_hook
+def _dropout_and_its_repetition(tokens, mask):
+    """Return a function that repeats a dropout of the tokens, and counts the real entries with another fate."""
+    state, is_real = torch.get_rng_state(), mask.bool()
+    was_dropped = F.dropout(tokens.detach().contiguous().cos() + 2, 0.25)[is_real] == 0
+    ones = torch.ones(tokens.shape, dtype=tokens.dtype)
+
+    def count_differences(run):
+        with torch.random.fork_rng(devices=[]):
+            torch.set_rng_state(state)
+            return ((run(lambda values: F.dropout(values, 0.25), ones)[is_real] == 0) != was_dropped).sum()
+
+    return count_differences
+
+
+def repeat_the_dropout_in_the_backward(tokens, mask, notes):
+    count_differences = _dropout_and_its_repetition(tokens, mask)
+    term = torch.zeros((), requires_grad=True)
+    term.register_hook(lambda _: _log(notes, count_differences(lambda drop, ones: drop(ones))))
+    notes.terms.append(term)
+    return tokens
+
+
+def repeat_the_dropout_in_a_transform(tokens, mask, notes):
+    count_differences = _dropout_and_its_repetition(tokens, mask)
+    _log(notes, count_differences(lambda drop, ones: torch.func.jvp(drop, (ones,), (ones,))[0]))
+    return tokens
+
+
+def find_a_weight_by_its_address(tokens, mask, notes):
+    """The weight is large enough for a tape to share its memory, and is written while the tape lives."""
+    weight = torch.nn.Parameter(torch.arange(1000.0 * tokens.size(-1)).sin().view(1000, -1).to(tokens.dtype).clone())
+    address, projected = weight.data_ptr(), F.linear(tokens.detach(), weight)
+    with torch.no_grad():
+        weight.mul_(0.5)
+    _log(notes, 1000 * (weight.data_ptr() == address))
+    _log(notes, projected[mask.bool()].abs().mean())
+    return tokens
+
+
+def branch_with_cond(tokens, mask, notes):
+    return torch.cond(mask.sum() % 2 == 0, torch.sin, torch.tanh, (tokens,))
+
+
+def pool_and_log_the_gradient_of_the_weights(tokens, mask, notes):
+    weights = tokens.mean(-1).masked_fill(mask == 0, -torch.inf).softmax(-1)
+    term = 0.1 * (weights[:, None] @ tokens).sin().mean()
+    if term.requires_grad:
+        weights.register_hook(lambda gradient: _log(notes, gradient))
+    notes.terms.append(term)
+    return tokens
+
+
+RARE_CHANGES = (
+    *(pool_with_vmap, log_the_gradient_of_used_tokens, scale_by_a_running_mean, branch_on_the_type_in_a_hook),
+    *(repeat_the_dropout_in_the_backward, repeat_the_dropout_in_a_transform, find_a_weight_by_its_address),
+    *(branch_with_cond, pool_and_log_the_gradient_of_the_weights),
+)
 CHANGES = (
     *(read_the_padding, read_the_last_column, log_the_padding, export_all, log_a_masked_metric, log_in_inference_mode),
     *(mix_samples, mix_positions, center_on_all_tokens, widen_the_mask, write_through_a_view, zero_the_padding),
