@@ -1,5 +1,6 @@
 """Iterates over any data loader with a position that can be saved and restored."""
 
+import threading
 from collections.abc import Iterable, Iterator
 from functools import partial
 from itertools import chain, islice
@@ -13,6 +14,7 @@ from wavelet._utils.text.warnings import CheckpointWarning, warn
 from wavelet.devices import num_samples, tensors_in
 from wavelet.devices.device import RandomState
 from wavelet.devices.fingerprint import fingerprints
+from wavelet.jobs import own_generators
 from wavelet.jobs.batches import num_ranks
 from wavelet.jobs.job import kept_random_state
 
@@ -20,8 +22,7 @@ _WorkerStates = list[dict[str, Any]]
 """The random state of each persistent worker."""
 _CHANGED_BATCHES_WARNING = (
     "the loader gives other batches in this pass than when the run was saved, so samples may come twice, never, or "
-    "with other random numbers: let its data set shuffle a copy and not itself, and draw from the global generators, "
-    "or give the loader a state_dict."
+    "with other random numbers: let its data set shuffle a copy and not itself, or give the loader a state_dict."
 )
 
 
@@ -30,12 +31,13 @@ class LoaderPosition[Batch](Iterator[Batch]):
 
     A loader with ``state_dict`` and ``load_state_dict``, such as torchdata's ``StatefulDataLoader``, keeps its own
     position. Any other loader is replayed: the random generators are reset to the start of the epoch, the consumed
-    batches are read and discarded, and the generators are restored. Persistent workers get back the seeds and the
-    global generators that they had.
+    batches are read and discarded, and the generators are restored. These are the global generators and those of the
+    loader's own objects, such as its dataset, transforms, sampler and ``collate_fn``. Persistent workers get back the
+    seeds and the generators that they had.
 
     Replay is exact for a list, for a ``DataLoader``, and for any loader that draws its order at the start of an epoch
-    from the global generators or from its ``generator``. A loader that shuffles between batches needs its own state, as
-    does a dataset that shuffles in place or has its own generator. Replay warns if the epoch's first batch has changed.
+    from those generators. A loader that shuffles between batches needs its own state, as does one that keeps anything
+    else from epoch to epoch, such as a list that it shuffles in place. Replay warns if the first batch has changed.
 
     Before each epoch, ``set_epoch`` is called on the loader or its samplers if they have it.
 
@@ -62,6 +64,10 @@ class LoaderPosition[Batch](Iterator[Batch]):
         self._pass: Iterator[Batch] | None = None
         self._start: RandomState | None = None  # the global random state at the start of the epoch
         self._drawn: list[Tensor] = []  # the states of the loader's generators at the start of the epoch
+        self._roots = {"loader": loader}
+        self._own_when_made = own_generators.states_in(self._roots)
+        self._own_at_start: own_generators.GeneratorStates = {}  # those generators' states at the start of the epoch
+        self._readers: set[threading.Thread] = set()  # the threads that the loader has started to read ahead
         self._had_workers = False  # whether persistent workers were running at the start of the epoch
         self._seeding: dict[str, Any] | None = None  # the generators' states from which those workers drew their seeds
         self._in_workers: _WorkerStates = []  # their random states at the start of the epoch
@@ -72,8 +78,10 @@ class LoaderPosition[Batch](Iterator[Batch]):
     def __next__(self) -> Batch:
         self._arrive()
         while self.epochs is None or self.epoch < self.epochs:
+            earlier_threads = threading.enumerate() if self.num_batches == 0 else []
             if self._pass is None:
                 self._set_epoch()
+                self._own_at_start = own_generators.states_in(self._roots)
                 self._start, self._drawn = RandomState(), self._generator_states()
                 self._had_workers = persistent_workers.are_running(self._loader)
                 self._pass = self._begin_pass()
@@ -87,6 +95,7 @@ class LoaderPosition[Batch](Iterator[Batch]):
             else:
                 if self.num_batches == 0:
                     self._first = _fingerprints(batch)
+                    self._note_readers(earlier_threads)
                 self.num_batches += 1
                 self._num_samples += num_samples(batch)
                 return batch
@@ -109,12 +118,19 @@ class LoaderPosition[Batch](Iterator[Batch]):
         if self._loaded is not None:
             return self._loaded
         has_begun = self._pass is not None
+        is_read_ahead = self._is_read_ahead()  # This comes first, since the thread may draw once more and then end.
+        own_now = own_generators.states_in(self._roots)
         return {
             "epoch": self.epoch,
             "num_batches": self.num_batches,
             "num_samples": self._num_samples,
             "num_ranks": num_ranks(),
             "generators": self._drawn if has_begun else self._generator_states(),
+            "own_generators": {
+                "when_made": self._own_when_made,
+                "at_start": self._own_at_start if has_begun else own_now,
+                "now": {} if is_read_ahead else own_now,
+            },
             "start": self._start.state_dict() if has_begun and self._start is not None else None,
             "had_workers": self._had_workers if has_begun else persistent_workers.are_running(self._loader),
             "seeding": self._seeding,
@@ -148,6 +164,8 @@ class LoaderPosition[Batch](Iterator[Batch]):
         self._had_workers = state.get("had_workers", self.epoch > 0)  # an earlier version did not save it
         if self._replays_workers():
             self._restore_workers(state)
+        own_at_start, own_now = self._saved_own_generators(state)
+        self._restore_own_generators(own_at_start)
         self._restore_generators(state)
         self._drawn = self._generator_states()
         self._num_samples = state.get("num_samples", 0)  # an earlier version did not save it
@@ -158,8 +176,13 @@ class LoaderPosition[Batch](Iterator[Batch]):
         self._start.load_state_dict(state["start"])
         self._first = state.get("first")  # an earlier version did not save it
         self._set_epoch()
+        own_generators.restore(self._roots, own_at_start)  # They were saved after ``set_epoch``, which may draw.
+        self._own_at_start = own_generators.states_in(self._roots)
+        earlier_threads = threading.enumerate()
         with kept_random_state():
             if self._keeps_position() and not world_size_changed:
+                own_generators.restore(self._roots, own_now)  # This comes first, so that the loader's own state wins.
+                self._restore_generators(state)
                 self._loader.load_state_dict(state["loader"])
                 self._pass = iter(self._loader)
                 return
@@ -177,6 +200,37 @@ class LoaderPosition[Batch](Iterator[Batch]):
                     )
                 if number == 0 and self._first not in (None, _fingerprints(batch)):
                     warn(_CHANGED_BATCHES_WARNING, CheckpointWarning)
+        self._note_readers(earlier_threads)
+        if not self._is_read_ahead():  # The training may have drawn from the same generators, which no replay repeats.
+            own_generators.restore(self._roots, own_now)
+
+    def _saved_own_generators(
+        self, state: dict[str, Any]
+    ) -> tuple[own_generators.GeneratorStates, own_generators.GeneratorStates]:
+        """Return the states of the loader's own generators at the start of the saved epoch, and at the save."""
+        saved = state.get("own_generators")
+        if saved is None:  # An earlier version did not save them.
+            return {}, {}
+        # A new rank loads the position of rank 0. If it has seeds of its own, it must not draw that rank's numbers.
+        if state["num_ranks"] != num_ranks() and not own_generators.are_equal(saved["when_made"], self._own_when_made):
+            return {}, {}
+        return saved["at_start"], saved["now"]
+
+    def _restore_own_generators(self, states: own_generators.GeneratorStates) -> None:
+        if own_generators.restore(self._roots, states) or self._keeps_position() or self._replays_workers():
+            return
+        with kept_random_state():
+            next(iter(self._loader), None)  # A dataset may make its generator when it is first read.
+        own_generators.restore(self._roots, states)
+
+    def _note_readers(self, earlier_threads: list[threading.Thread]) -> None:
+        if not getattr(self._loader, "num_workers", 0):  # The threads of a loader with workers only pass data on.
+            self._readers = {thread for thread in self._readers if thread.is_alive()}
+            self._readers |= set(threading.enumerate()).difference(earlier_threads)
+
+    def _is_read_ahead(self) -> bool:
+        """Whether a thread of the loader runs, so that the present states of its generators depend on timing."""
+        return any(thread.is_alive() for thread in self._readers)
 
     def _begin_pass(self) -> Iterator[Batch]:
         """Begin an epoch. Persistent workers take any loaded random states, and report those that they begin with."""
@@ -262,9 +316,11 @@ class LoaderPosition[Batch](Iterator[Batch]):
 
 def _exchange_random_state(loaded: _WorkerStates, worker: int) -> dict[str, Any]:
     """In a worker, restore its loaded random state if there is one, and return its state."""
+    roots = persistent_workers.objects_of_this_worker()
     if loaded:
         _restore_random_state(loaded[worker])
-    return RandomState().state_dict()
+        own_generators.restore(roots, loaded[worker].get("own_generators", {}))
+    return RandomState().state_dict() | {"own_generators": own_generators.states_in(roots)}
 
 
 def _restore_random_state(state: dict[str, Any]) -> None:

@@ -6,6 +6,7 @@ Each later pass begins with a message to each worker, which sends it back. A mes
 a function therefore runs that function in the worker, after all work of the earlier pass, and returns what it found.
 """
 
+import inspect
 import pickle
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -13,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from torch.utils.data._utils.worker import _ResumeIteration
+from torch.utils.data._utils.worker import _ResumeIteration, get_worker_info
 
 from wavelet._utils.attributes import replaced_attributes
 
@@ -78,6 +79,18 @@ def call(loader: Any, function: Callable[[int], Any]) -> dict[int, Any]:
         while len(results) < count(loader):
             loader._iterator._get_data()
     return results
+
+
+def objects_of_this_worker() -> dict[str, object]:
+    """In a function that a worker calls, return its copies of the user's objects, by their names in the loader."""
+    information = get_worker_info()
+    objects: dict[str, object] = {"dataset": None if information is None else information.dataset}
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_code.co_name != "_worker_loop":
+        frame = frame.f_back
+    if frame is not None:  # Torch has these only as arguments of that loop.
+        objects |= {"collate_fn": frame.f_locals.get("collate_fn"), "worker_init_fn": frame.f_locals.get("init_fn")}
+    return objects
 
 
 class _Sender:
