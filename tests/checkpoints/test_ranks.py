@@ -5,6 +5,7 @@ import errno
 import os
 import random
 import warnings
+from contextlib import nullcontext
 
 import numpy
 import pytest
@@ -107,7 +108,9 @@ def test_one_rank_takes_what_two_have_saved(rule, saved):
     folder, before = saved
     state = before[0][rule][1]
     _, engine, position = build(rule, 0, seed=55)
-    with pytest.warns(UserWarning, match="was saved by 2 ranks during an accumulation: its gradients are dropped"):
+    keeps_gradients = rule == "synchronous"
+    dropping = "was saved by 2 ranks during an accumulation: its gradients are dropped"
+    with nullcontext() if keeps_gradients else pytest.warns(UserWarning, match=dropping):
         loaded = wavelet.Checkpoints(folder / rule).load(engine=engine, position=position)
     assert (loaded.step, loaded.num_ranks) == (AT, 2)
     assert torch.equal(torch.get_rng_state(), state["random"]["torch"])
@@ -122,8 +125,7 @@ def test_one_rank_takes_what_two_have_saved(rule, saved):
         assert_equal(found[name], state[name])
     assert_equal(found["buffers"], state["buffers"])
     assert_equal(found["kept"].get("window"), state["kept"].get("window"))
-    assert found["position"] == 0
-    assert not any(found["kept"]["num_folded"])
+    assert found["position"] == sum(found["kept"]["num_folded"]) == (AT % 2 if keeps_gradients else 0)
     # Two ranks saw AT batches of 4 samples each, of the 40: one has 10 batches a pass.
     assert len(list(position)) == 3 * 10 - 2 * AT
     engine.step(batches(1)[0])

@@ -1,6 +1,7 @@
 """What a release saved opens whole under the same program, and continues as it did in that release."""
 
 import warnings
+from dataclasses import replace
 from itertools import product
 
 import pytest
@@ -67,3 +68,23 @@ def test_checkpoints_of_two_ranks_continue(recordings, version, rule):
     for (_, folder), results in zip(cases, ranks.run_all(resume, 2, cases), strict=True):
         for rank, result in enumerate(results):
             assert_continues(folder, *result, rank)
+
+
+def finish_update(rank, size, folder):
+    program = programs.TWO_RANKS[folder.name]
+    program = program if size > 1 else replace(program, exchange=())
+    with wavelet.Checkpoints(folder / "run") as checkpoints, programs.running(program, 1, rank) as (parts, _):
+        engine = parts["engine"]
+        checkpoints.load(engine=engine)
+        assert engine.state_dict()["position"]
+        engine.flush()
+        return engine.state_dict()["weights"]
+
+
+@pytest.mark.distributed
+def test_one_rank_finishes_the_update_that_two_have_begun(recordings):
+    name = "all-reduce-synchronous-accumulate-2"
+    versions = [version for version in RELEASES if name in programs.names(programs.TWO_RANKS, version)]
+    cases = [(recordings / version / "two-ranks" / name,) for version in versions]
+    for case, (wanted, _) in zip(cases, ranks.run_all(finish_update, 2, cases), strict=True):
+        torch.testing.assert_close(finish_update(0, 1, *case), wanted)

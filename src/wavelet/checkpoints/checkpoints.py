@@ -115,8 +115,8 @@ class Checkpoints:
         """Restore the given objects from the checkpoint of ``step``, by default the newest intact one.
 
         With the same world size, the run resumes bit for bit. If the world size has changed, all ranks get the
-        replicated state and rank 0's buffers, and accumulated gradients are dropped with a warning. Existing ranks keep
-        their random state, and new ranks derive theirs from rank 0's.
+        replicated state and rank 0's buffers, and share the accumulated gradients, which only an asynchronous rule
+        drops. Existing ranks keep their random state, and new ranks derive theirs from rank 0's.
 
         When the next save completes, the checkpoints after ``step`` are renamed to ``*.abandoned``, and stay.
 

@@ -17,6 +17,7 @@ from torch import Tensor
 
 from wavelet._utils.formats import engine_state
 from wavelet._utils.formats.versions import CHECKPOINT_VERSION, refuse_newer
+from wavelet.checkpoints import open_update
 from wavelet.checkpoints.outline import check, flatten, keys_in, packed, rebuild, unpacked
 from wavelet.checkpoints.ranks import CheckpointError, SavingRanks
 from wavelet.engine import Wavelet
@@ -88,7 +89,7 @@ class Found:
 
     def __init__(self, stored: Stored, ranks: SavingRanks) -> None:
         self._stored = stored
-        self._rank = ranks.rank
+        self._rank, self._size = ranks.rank, ranks.size
         self._outline = self._unpack("outline")
         refuse_newer("the checkpoint", self._outline["version"], CHECKPOINT_VERSION)
         if self._outline["version"] != CHECKPOINT_VERSION:
@@ -105,7 +106,7 @@ class Found:
         return self._build({name: outlines[name] for name in names if self.kind(name) == "value"})
 
     def states(self, parts: Mapping[str, Any]) -> tuple[dict[str, Any], bool]:
-        """Return this rank's state dict for each of ``parts``, and whether accumulated gradients were dropped."""
+        """Return this rank's state dict for each of ``parts``, and whether an asynchronous rule has lost gradients."""
         first = self._unpack(_outline_key(0))
         mine = self._unpack(_outline_key(self._rank)) if _outline_key(self._rank) in self._stored else None
         needed: dict[Any, Any] = {}
@@ -119,11 +120,15 @@ class Found:
             own = found[name, "own"]
             if self._outline["kinds"][name] == "engine":
                 refuse_newer("the engine's state", found[name, "shared"]["version"], engine_state.VERSION)
+                shared, is_open = found[name, "shared"], False
                 if not self._has_same_world_size:
                     before = own if mine is not None else None
-                    own, drops = for_another_number(found[name, "first"], before, self._rank)
-                    dropped = dropped or drops
-                states[name] = joined(found[name, "shared"], own)
+                    own, is_open = for_another_number(found[name, "first"], before, self._rank)
+                states[name] = joined(shared, own)
+                if is_open and shared["update"] == "synchronous":
+                    states[name] = self._with_open_update(states[name], name, shared)
+                elif is_open:
+                    dropped = True
             else:
                 states[name] = own if mine is not None else for_a_new_rank(part, own, self._rank)
         return states, dropped
@@ -131,6 +136,17 @@ class Found:
     def kind(self, name: str) -> str:
         """Return whether an entry was saved as an ``"engine"``, a ``"stateful"`` object or a ``"value"``."""
         return str(self._outline["kinds"][name])
+
+    def _with_open_update(self, state: dict[str, Any], name: str, shared: dict[str, Any]) -> dict[str, Any]:
+        """Give an engine's state this rank's share of the gradients that all saved ranks had accumulated."""
+
+        def saved_by(rank: int) -> dict[str, Any]:
+            own = self._build({name: self._unpack(_outline_key(rank))[name]})[name]
+            return engine_state.upgrade_engine_state(joined(shared, own))
+
+        state = engine_state.upgrade_engine_state(state)
+        entries = open_update.shared_among(map(saved_by, range(self.num_ranks)), self._size)
+        return state | entries | {"kept": state["kept"] | entries["kept"]}
 
     def _unpack(self, key: str) -> Any:
         return unpacked(self._stored.read([key])[key])
@@ -200,7 +216,7 @@ def joined(shared: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
 
 
 def for_another_number(first: dict[str, Any], own: dict[str, Any] | None, rank: int) -> tuple[dict[str, Any], bool]:
-    """Adapt an engine's per-rank state to another world size, and also return whether gradients were dropped.
+    """Adapt an engine's per-rank state to another world size, without its gradients, and return whether it had any.
 
     Args:
         first: The saved state of rank 0, whose buffers all ranks get.
