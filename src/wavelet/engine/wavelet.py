@@ -282,12 +282,13 @@ class Wavelet:
 
         Each batch's forward overlaps the previous batch's backward, unless the model is small or convolutional. With
         ``microbatches=1`` those overlap too. No batch is split for this, so it works with BatchNorm and contrastive
-        losses. Pass ``accumulate`` batches at once.
+        losses. Pass a list of ``accumulate`` batches.
 
-        If a forward raises, the earlier batches still count. An iterator is read to its end before the first batch
-        runs.
+        A loader or an iterator is read between the batches, as in the plain loop, so its batches do not overlap. If a
+        forward raises, the earlier batches still count.
         """
-        return self.runtime.step_many(validation.listed_batches(batches))
+        batches = validation.several_batches(batches)
+        return self.runtime.step_many(batches) if isinstance(batches, list) else self.runtime.step_in_turn(batches)
 
     def backward_many(
         self, batches: Iterable[Any], *, scale: float | Tensor | Sequence[float | Tensor] = 1.0, sync: bool = True
@@ -302,14 +303,11 @@ class Wavelet:
         Raises:
             ValueError: The update rule is asynchronous, or ``scale`` is a list of another length than ``batches``.
         """
-        batches = validation.listed_batches(batches)
-        if isinstance(scale, Tensor) and scale.numel() > 1:
-            scale = scale.unbind()
-        scales = list(scale) if isinstance(scale, Sequence) else [scale] * len(batches)
-        if len(scales) != len(batches):
-            raise ValueError(f"there are {len(batches)} batches, but {len(scales)} factors in scale: give one each.")
-        scales = [factor if isinstance(factor, Tensor) else float(factor) for factor in scales]
-        return self.runtime.backward_many(batches, scales, sync=sync)
+        batches = validation.several_batches(batches)
+        scaled = validation.with_scales(batches, scale)
+        if not isinstance(batches, list):
+            return self.runtime.backward_in_turn(scaled, sync=sync)
+        return self.runtime.backward_many(batches, [factor for _, factor in scaled], sync=sync)
 
     @property
     def schedule(self) -> Schedule:

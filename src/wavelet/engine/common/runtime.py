@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
@@ -76,6 +76,14 @@ class Runtime(ABC):
 
     def backward_many(self, batches: Sequence[Any], scales: Sequence[float | Tensor], *, sync: bool) -> list[Step]:
         return [self.backward(batch, scale, sync=sync) for batch, scale in zip(batches, scales, strict=True)]
+
+    def step_in_turn(self, batches: Iterator[Any]) -> list[Step]:
+        """Like `step_many`, but read each batch only after the one before it has run."""
+        return [self.step(batch) for batch in batches]
+
+    def backward_in_turn(self, scaled: Iterator[tuple[Any, float | Tensor]], *, sync: bool) -> list[Step]:
+        """Like `backward_many`, but read each batch with its factor only after the one before it has run."""
+        return [self.backward(batch, scale, sync=sync) for batch, scale in scaled]
 
     @property
     def checking(self) -> bool:

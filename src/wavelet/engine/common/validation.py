@@ -4,7 +4,7 @@ Each error message says what was given, what is allowed and what to do.
 """
 
 import inspect
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy
@@ -80,13 +80,39 @@ def _is_number_above_0(value: object) -> bool:
     return isinstance(value, (int, float, numpy.floating)) and not isinstance(value, bool) and bool(value > 0)
 
 
-def listed_batches(batches: Iterable[Any]) -> list[Any]:
-    """Return the batches for one call as a list. Raises a ValueError if the argument is evidently a single batch."""
+def several_batches(batches: Iterable[Any]) -> list[Any] | Iterator[Any]:
+    """Return a list of batches that are loaded already, or else an iterator that loads them.
+
+    Raises:
+        ValueError: The argument is evidently a single batch.
+    """
     if isinstance(batches, (Mapping, torch.Tensor, str)):
         raise ValueError(f"this call takes several batches, but got one {type(batches).__name__}: put it into a list.")
-    if isinstance(batches, Sequence):
+    if isinstance(batches, (list, tuple)):
         return list(batches)
-    return [move(batch, None, copy=True) for batch in batches]  # a loader may fill the same memory again
+    return (move(batch, None, copy=True) for batch in batches)  # a loader may fill the same memory again
+
+
+def with_scales(
+    batches: Iterable[Any], scale: float | torch.Tensor | Sequence[float | torch.Tensor]
+) -> Iterator[tuple[Any, float | torch.Tensor]]:
+    """Yield each batch with its factor, given one for all batches or one for each.
+
+    Raises:
+        ValueError: There are more or fewer factors than batches.
+    """
+    if isinstance(scale, torch.Tensor) and scale.numel() > 1:
+        scale = scale.unbind()
+    num_batches = 0
+    for batch in batches:
+        if isinstance(scale, Sequence) and num_batches == len(scale):
+            count = len(batches) if isinstance(batches, list) else f"at least {num_batches + 1}"
+            raise ValueError(f"there are {count} batches, but {len(scale)} factors in scale: give one each.")
+        factor = scale[num_batches] if isinstance(scale, Sequence) else scale
+        yield batch, factor if isinstance(factor, torch.Tensor) else float(factor)
+        num_batches += 1
+    if isinstance(scale, Sequence) and num_batches < len(scale):
+        raise ValueError(f"there are {num_batches} batches, but {len(scale)} factors in scale: give one each.")
 
 
 def check_switch(name: str, value: object) -> None:

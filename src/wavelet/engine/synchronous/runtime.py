@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -45,7 +45,7 @@ class SynchronousRuntime(Runtime):
         self._device = self._core.device
         self._runner = self._core.runner
         self.exchange = self._core.exchange
-        many = ManyBatches(self._core)
+        self._many = many = ManyBatches(self._core)
         self._steps = StepCalls(self._core, many, self._scheduling)
         self._backwards = BackwardCalls(self._core, many, self._steps.begin_update)
         self._inherited: dict[str, Any] = {}  # what a migrated state says about the program that saved it
@@ -78,6 +78,14 @@ class SynchronousRuntime(Runtime):
     def backward_many(self, batches: Sequence[Any], scales: Sequence[float | Tensor], *, sync: bool) -> list[Step]:
         """Like `backward`, with one factor per batch in ``scales``. ``sync`` applies only after the last batch."""
         return self._backwards.backward_many(batches, scales, sync=sync)
+
+    def step_in_turn(self, batches: Iterator[Any]) -> list[Step]:
+        if self.accumulate == 1:  # No list would overlap either, so there is nothing to explain.
+            return super().step_in_turn(batches)
+        return self._many.run_in_turn(self._steps.step(batch) for batch in batches)
+
+    def backward_in_turn(self, scaled: Iterator[tuple[Any, float | Tensor]], *, sync: bool) -> list[Step]:
+        return self._backwards.backward_in_turn(scaled, sync=sync)
 
     def simulate_overlap(self, overlapped_bytes: int) -> None:
         """For the simulator: schedule batches as if ranks sent so many bytes during each last backward."""

@@ -8,6 +8,7 @@ from torch.nn.parallel import DistributedDataParallel
 import wavelet
 from tests.exchange.ranks import run
 from tests.support.texts import assert_close, schedule_as_large
+from wavelet.exchange import AllReduce
 
 from .cases import OVERLAPPING, assert_same_buffers, classify, cnn, contrast, schedules_of_steps, update_of
 
@@ -31,14 +32,15 @@ def train(rank, loss, way):
             optimizer.zero_grad()
         return model, []
 
-    trained = DistributedDataParallel(model, broadcast_buffers=False) if way == "DDP" else model
-    with wavelet.Wavelet(trained, optimizer, loss, accumulate=4 if way == "step" else 1, **OVERLAPPING) as engine:
+    trained = DistributedDataParallel(model, broadcast_buffers=False) if "DDP" in way else model
+    options = OVERLAPPING | ({"exchange": AllReduce(overlap_forward=True)} if "waves" in way else {})
+    with wavelet.Wavelet(trained, optimizer, loss, accumulate=4 if way == "step" else 1, **options) as engine:
         schedules = schedules_of_steps(engine)
         for batches in updates:
             if way == "step":
                 steps = engine.step_many(batches)
             else:
-                steps = engine.backward_many(batches, scale=1 / len(batches))
+                steps = engine.backward_many(iter(batches) if "iterator" in way else batches, scale=1 / len(batches))
                 optimizer.step()
                 optimizer.zero_grad()
     return model, [schedules[step.number].batches for step in steps]
@@ -68,6 +70,18 @@ def compare_ways(rank, size):
 
 def test_batch_norm_dropout_and_a_contrastive_loss():
     assert run(compare_ways, 2) == [True, True]
+
+
+def compare_iterators(rank, size):
+    reference, _ = train(rank, classify, "plain")
+    for way in ("iterator", "iterator under DDP", "iterator with waves"):
+        model, _ = train(rank, classify, way)
+        assert_close(list(model.parameters()), list(reference.parameters()))
+    return True
+
+
+def test_the_gradients_of_an_iterator_are_averaged_over_the_ranks():
+    assert run(compare_iterators, 2) == [True, True]
 
 
 def reduce_in_the_loss(rank, size):

@@ -71,7 +71,7 @@ def test_steps_weigh_clip_and_update_as_single_steps_do():
         settings = {"accumulate": 5, "clip_grad_norm": 0.1, "scheduler": scheduler}
         with wavelet.Wavelet(model, optimizer, weighted, **settings, **options) as engine:
             schedules = schedules_of_steps(engine)
-            steps = [engine.step(batches[0]), *engine.step_many(batches[1:7]), *engine.step_many(iter(batches[7:]))]
+            steps = [engine.step(batches[0]), *engine.step_many(batches[1:7]), *engine.step_many(tuple(batches[7:]))]
         results.append((model, steps, [schedule.batches for schedule in schedules.values()]))
     (reference, wanted, alone), (model, found, together) = results
     assert alone == [1] * 13
@@ -81,6 +81,44 @@ def test_steps_weigh_clip_and_update_as_single_steps_do():
     assert norms[0] == pytest.approx(norms[1], rel=1e-4)
     assert_close(list(model.parameters()), list(reference.parameters()))
     assert_same_buffers(model, reference)
+
+
+class Augmented(torch.utils.data.Dataset):
+    """Draws from the generator that dropout draws from."""
+
+    def __len__(self):
+        return 24
+
+    def __getitem__(self, index):
+        return {"images": torch.randn(3, 8, 8), "classes": index % 5}
+
+
+@pytest.mark.parametrize("call", ["step_many", "backward_many"])
+def test_a_loader_draws_the_numbers_of_the_plain_loop(call):
+    loader = torch.utils.data.DataLoader(Augmented(), batch_size=6, shuffle=True)
+    model, reference = cnn(dropout=0.3), cnn(dropout=0.3)
+    optimizer, plain_optimizer = (torch.optim.SGD(side.parameters(), lr=0.1) for side in (model, reference))
+    torch.manual_seed(1)
+    for _ in range(2):
+        for batch in loader:
+            (classify(reference, batch) / 4).backward()
+        plain_optimizer.step()
+        plain_optimizer.zero_grad()
+    random_state = torch.get_rng_state()
+
+    torch.manual_seed(1)
+    accumulate = 4 if call == "step_many" else 1
+    with wavelet.Wavelet(model, optimizer, classify, accumulate=accumulate, **OVERLAPPING) as engine:
+        for _ in range(2):
+            if call == "step_many":
+                engine.step_many(loader)
+            else:
+                engine.backward_many(loader, scale=[1 / 4] * 4)
+                optimizer.step()
+                optimizer.zero_grad()
+        assert "they come from an iterator" in engine.schedule.reason
+    assert torch.equal(torch.get_rng_state(), random_state)
+    assert_close(list(model.parameters()), list(reference.parameters()))
 
 
 def test_earlier_gradients_outputs_and_tensors_outside_the_model():
@@ -198,6 +236,12 @@ def test_mistakes_in_the_call():
         with pytest.raises(ValueError, match="4 batches, but 2 factors"):
             engine.backward_many(UPDATES[0], scale=[1, 2])
     assert_same_buffers(model, before)
+
+
+@pytest.mark.parametrize(("num_factors", "message"), [(2, "at least 3 batches, but 2"), (5, "4 batches, but 5")])
+def test_an_iterator_with_the_wrong_number_of_factors(num_factors, message):
+    with wavelet.Wavelet(cnn(), None, classify) as engine, pytest.raises(ValueError, match=message):
+        engine.backward_many(iter(UPDATES[0]), scale=[1] * num_factors)
 
 
 def test_a_vector_has_a_factor_for_each_batch():

@@ -1,6 +1,6 @@
 """Running the batches of one `step_many` or `backward_many`: together where they can overlap, and otherwise alone."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -57,6 +57,16 @@ class ManyBatches:
             if objection:
                 self._report_obstacle(objection)
         return steps
+
+    def run_in_turn(self, steps: Iterator[Step]) -> list[Step]:
+        """Exhaust an iterator that loads and runs one batch at a time, and say why these batches have not overlapped.
+
+        Loading ahead would give a loader the random numbers that belong to the forwards before it.
+        """
+        finished = list(steps)
+        if len(finished) > 1:
+            self._report_obstacle("they come from an iterator, and not from a list")
+        return finished
 
     def contexts(self, batches: Sequence[Any], indexes: range) -> list[BatchContext]:
         """Describe the batches with these indexes, which are the next to run."""

@@ -1,7 +1,7 @@
 """``engine.backward``: adding a batch's gradient to ``.grad``, for an update that the user's own loop makes."""
 
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from functools import cached_property, partial
 from typing import Any
@@ -70,6 +70,19 @@ class BackwardCalls:
         last_sends = self._ranks is not None and sync and self._core.exchange.alike
         together = partial(self._backward_together, batches, scales)
         return self._many.run(batches, len(batches) - last_sends, together, alone)
+
+    def backward_in_turn(self, scaled: Iterator[tuple[Any, float | Tensor]], *, sync: bool) -> list[Step]:
+        """Like `backward_many`, for batches of which the last is known only after it has run."""
+        if sync and self._model.wrappers:  # DDP must know before a forward whether its backward synchronizes.
+            pairs = list(scaled)
+            return self.backward_many([batch for batch, _ in pairs], [scale for _, scale in pairs], sync=True)
+        steps = self._many.run_in_turn(self.backward(batch, scale, sync=False) for batch, scale in scaled)
+        if steps and sync and self._ranks is not None and self._core.exchange.alike:
+            with self._core.call():
+                self._begin_backward(reduces=True)
+                self._core.updater.divide(self._ranks.finish())
+            self._lost_gradients.note_backward(self._model.parameters, had_gradients=True)
+        return steps
 
     def _backward_together(
         self, batches: Sequence[Any], scales: Sequence[float | Tensor], indexes: range
