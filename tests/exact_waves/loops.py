@@ -1,6 +1,7 @@
 """The steps of scripts that know nothing of Wavelet. Each runs under plain DDP and with the waves."""
 
 import copy
+import ctypes
 import io
 import warnings
 from unittest import mock
@@ -487,6 +488,36 @@ class KeepsCapsulesOfBuckets(KeepsBucketViews):
 
 class KeepsCapsulesOfGradients(KeepsCapsulesOfBuckets):
     ddp_switch = None
+
+
+class KeepsMemoryOutsideTorch(Usual):
+    """Each step is read through arrays that own a weight and a state, through DLPack and at an address."""
+
+    cause = "an array, a pointer, a graph or a parameter shares the memory"
+
+    def update(self, step):
+        super().update(step)
+        if step == 1:
+            states = [self.optimizer.state[weight] for weight in self.weights]
+            self.arrays = [tensor.detach().numpy().copy() for tensor in (self.weights[4], states[5]["exp_avg"])]
+            self.weights[4].data, states[5]["exp_avg"] = map(torch.from_numpy, self.arrays)
+            self.arrays.append(numpy.from_dlpack(states[6]["exp_avg"]))
+            self.arrays.append(numpy.ctypeslib.as_array((ctypes.c_float * 1).from_address(self.weights[7].data_ptr())))
+        elif step > 1:
+            self.seen.append([array.copy() for array in self.arrays])
+
+
+class MakesAGradientFromAnArray(Usual):
+    cause = "the script shares the memory of a gradient"
+
+    def backward(self, step):
+        if step == 0:
+            self.array = numpy.zeros(self.weights[4].shape, numpy.float32)
+            self.weights[4].grad = torch.from_numpy(self.array)
+        super().backward(step)
+        self.seen.append(self.array.copy())
+
+    clear = ZeroesBucketViewsInPlace.clear
 
 
 class FirstRankKeepsAGradient(Usual):

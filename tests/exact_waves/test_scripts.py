@@ -50,6 +50,10 @@ def test_the_main_steps():
     assert_like_ddp(2, [*names, "KeepsBucketViews", "SetsUnusedGradients", "TurnsMomentumOn", "SharesOneCounter"])
 
 
+def test_arrays_and_addresses_show_each_update():
+    assert_like_ddp(2, ["KeepsMemoryOutsideTorch", "MakesAGradientFromAnArray"])
+
+
 @pytest.mark.parametrize("size", [2, 3])
 def test_every_step(size):
     assert_like_ddp(size, list(LOOPS))

@@ -11,7 +11,9 @@ from collections.abc import Sequence
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
+from wavelet._utils._torch.addresses import has_known_address
 from wavelet._utils._torch.copy_on_write import storage_id_of
+from wavelet._utils._torch.foreign_memory import has_borrowed_memory
 from wavelet._utils._torch.tensors import is_held_only_by_python, is_plain_memory, num_users_of_storage
 
 _found = WeakIdKeyDictionary()
@@ -22,9 +24,10 @@ _unexplained = WeakIdKeyDictionary()
 
 def aliases_of(tensors: Sequence[Tensor]) -> dict[int, list[Tensor] | None]:
     """For each tensor with shared memory, by its id, return all aliases; None if any user of it cannot be withheld."""
+    exposed: dict[int, list[Tensor] | None] = {id(tensor): None for tensor in tensors if _is_seen_outside_torch(tensor)}
     shared = [tensor for tensor in tensors if num_users_of_storage(tensor) > 1]
     if not shared:
-        return {}
+        return exposed
     aliases = _known_aliases(shared)
     unknown = [tensor for tensor in shared if aliases[id(tensor)] is None]
     if any(_unexplained.get(tensor) != num_users_of_storage(tensor) for tensor in unknown):
@@ -32,7 +35,14 @@ def aliases_of(tensors: Sequence[Tensor]) -> dict[int, list[Tensor] | None]:
         aliases = _known_aliases(shared)
         for tensor in shared:
             _unexplained[tensor] = num_users_of_storage(tensor) if aliases[id(tensor)] is None else None
-    return aliases
+    return aliases | exposed
+
+
+def _is_seen_outside_torch(tensor: Tensor) -> bool:
+    """Whether the script can read the memory through something that has no tensor of its own, and so is not counted."""
+    # A DLPack capsule holds the tensor itself. So does a view, and so does autograd if the tensor is a weight.
+    is_in_capsule = not (tensor.requires_grad or is_held_only_by_python(tensor) or num_users_of_storage(tensor) > 1)
+    return is_in_capsule or has_borrowed_memory(tensor) or has_known_address(tensor)
 
 
 def _search(tensors: Sequence[Tensor]) -> None:

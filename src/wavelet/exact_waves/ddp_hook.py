@@ -16,6 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 from wavelet._utils._torch import ddp_reducer
 from wavelet._utils._torch.ambient import never_compiled
 from wavelet._utils._torch.distributed import default_timeout
+from wavelet._utils._torch.foreign_memory import has_borrowed_memory
 from wavelet._utils._torch.lookups import finish_updates
 from wavelet._utils._torch.tensors import is_only_user_of_storage, storage_id, version_of
 from wavelet.exact_waves import norms
@@ -246,7 +247,7 @@ def _obstacle_to_move(gradient: Tensor, view: Tensor) -> str:
     """Return why the script would notice if a gradient's data became a view of its slot, or an empty string."""
     if type(gradient) is not Tensor or gradient.requires_grad:
         return "a gradient is not an ordinary tensor"
-    if not is_only_user_of_storage(gradient) or ddp_reducer.is_kept_natively(gradient):
+    if not is_only_user_of_storage(gradient) or ddp_reducer.is_kept_natively(gradient) or has_borrowed_memory(gradient):
         return _SHARED
     if gradient.stride() != view.stride():
         strides = zip(gradient.shape, gradient.stride(), view.stride(), strict=True)

@@ -11,6 +11,7 @@ from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
 from wavelet._utils._torch.autograd import has_gradient_hooks
+from wavelet._utils._torch.foreign_memory import may_share_with_array
 from wavelet._utils._torch.modules import (
     BatchNorm,
     any_has_backward_hooks,
@@ -135,6 +136,8 @@ class Model:
         """Return why no forward may run beside a backward, or an empty string."""
         if self.communicates:
             return f"{'DistributedDataParallel' if self.wrappers else 'the model'} communicates during the backward"
+        if any(map(may_share_with_array, self.parameters)):  # a forward could write to it unseen
+            return "a weight's memory may be shared with NumPy"
         return self.against_function_modes() or self.needs_own_backward()  # such a mode protects the backward
 
     def against_function_modes(self) -> str:

@@ -238,6 +238,33 @@ def test_a_backward_that_no_wait_would_protect_runs_alone(make_loss, late_backwa
     assert RUNNING_ALONE[make_loss] in schedules[-1][-1].reason
 
 
+@pytest.mark.parametrize("owner", ["torch", "numpy"])
+def test_a_write_to_a_weight_through_an_array_that_was_made_earlier(owner, late_backwards):
+    def gradient(backward):
+        model = cnn()
+        array = model[3].weight.detach().numpy()
+        if owner == "numpy":
+            array = array.copy()
+            model[3].weight.data = torch.from_numpy(array)
+
+        def loss(model, batch):
+            array[:] *= 0.5
+            return classify(model, batch)
+
+        backward(model, loss, update_of(0, 5))
+        return gradients(model)
+
+    def with_engine(model, loss, batches):
+        with wavelet.Wavelet(model, None, loss, microbatches=1) as engine:
+            engine.backward_many(batches)
+        reasons.append(engine.schedule.reason)
+
+    reasons = []
+    wanted = gradient(lambda model, loss, batches: [loss(model, batch).backward() for batch in batches])
+    assert_close(gradient(with_engine), wanted)
+    assert "shared with NumPy" in reasons[0]
+
+
 def test_a_backward_inside_the_loss_is_weighed_as_in_single_steps(late_backwards):
     def train(run):
         model, loss = cnn(), runs_a_backward()
