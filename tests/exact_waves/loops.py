@@ -493,7 +493,7 @@ class KeepsCapsulesOfGradients(KeepsCapsulesOfBuckets):
 class KeepsMemoryOutsideTorch(Usual):
     """Each step is read through arrays that own a weight and a state, through DLPack and at an address."""
 
-    cause = "an array, a pointer, a graph or a parameter shares the memory"
+    cause = "an array, a graph or a parameter shares the memory"
 
     def update(self, step):
         super().update(step)

@@ -133,7 +133,7 @@ def _written_tensors(
     for key, tensors in list(written.items()) if aliases else ():
         others = [aliases.get(id(tensor), []) for tensor in tensors]
         if any(found is None for found in others):
-            note_cause("an array, a pointer, a graph or a parameter shares the memory of a weight or of its state")
+            note_cause("an array, a graph or a parameter shares the memory of a weight or of its optimizer state")
             del written[key]
         else:
             tensors.extend(alias for found in others for alias in found or ())
