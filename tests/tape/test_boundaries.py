@@ -110,6 +110,13 @@ def test_torchscript_gets_true_tensors():
     assert_same(program, replays=True)
 
 
+def test_a_subclass_of_an_output_has_its_gradient():
+    class Marked(torch.Tensor):
+        pass
+
+    assert_same(lambda model: gradients(model, of_all(run(model).as_subclass(Marked))), replays=True)
+
+
 def test_constructors_in_cpp_get_true_values():
     def program(model):
         outputs = run(model)

@@ -3,6 +3,7 @@
 import pytest
 import torch
 from torch.autograd import grad
+from torch.autograd.graph import register_multi_grad_hook
 from torch.nn import functional as F
 
 import wavelet
@@ -129,6 +130,7 @@ def test_late_hooks_change_the_gradient_of_tensors_whose_tokens_and_padding_were
     [
         (of_real, lambda outputs: outputs.register_hook(lambda gradient: gradient + 1), "gives the padding"),
         (of_real, lambda outputs: outputs.grad_fn.register_prehook(lambda _: None), "the node"),
+        (of_real, lambda outputs: register_multi_grad_hook([outputs], print), "register_multi_grad_hook"),
     ],
 )
 def test_a_late_hook_that_cannot_see_the_whole_gradient_is_refused(loss, add_hook, cause):

@@ -73,6 +73,7 @@ class WaveCounts:
             yield
         finally:
             self.seconds_waiting += time.perf_counter() - started
+            self.seconds = max(self.seconds, self.seconds_waiting)  # the last wait has no later forward
 
     def __str__(self) -> str:
         num_steps = self.overlapped + self.missed.total()

@@ -110,6 +110,20 @@ def test_the_extension_in_ipython(tmp_path):
     assert done.stderr.count("Optimized forwards: 4\n  Linear layers") == 1
 
 
+PROFILING = """
+import torch
+
+with torch.profiler.profile(with_stack=True) as profile:
+    torch.nn.Linear(2, 2)(torch.ones(2))
+print([event.name for event in profile.events()])
+"""
+
+
+def test_the_profiler_can_record_the_stack_of_the_first_call(tmp_path):
+    (script := tmp_path / "train.py").write_text(PROFILING)
+    assert "aten::linear" in python("-m", "wavelet", "run", script).stdout
+
+
 def test_the_command_is_listed_and_can_be_called_from_python(tmp_path, capsys):
     (tmp_path / "script.py").write_text("import sys; sys.exit(7 if sys.argv[1:] == ['--help'] else 1)")
     assert run(["run", "--budget", "1x", str(tmp_path / "script.py"), "--help"]) == 7

@@ -80,6 +80,10 @@ def test_complex_weights_and_those_with_gaps_keep_torchs_loop():
     assert not is_fused_with_the_same_result(Adam, prepare=as_complex)
 
 
+def test_weights_in_float16_keep_the_loop_whose_second_moment_underflows():
+    assert not is_fused_with_the_same_result(partial(Adam, eps=1e-4), prepare=nn.Module.half)
+
+
 def test_a_backward_through_updated_weights_still_raises():
     model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 1))
     with wavelet.patch():

@@ -4,6 +4,7 @@ import pytest
 import torch
 from torch.autograd import forward_ad
 from torch.nn import functional as F
+from torch.utils.flop_counter import FlopCounterMode
 
 import wavelet
 
@@ -108,7 +109,13 @@ def by_dual_numbers(model, x):
         return forward_ad.unpack_dual(model(forward_ad.make_dual(x, x))).primal
 
 
+def under_a_mode(model, x):
+    with FlopCounterMode(display=False):
+        return model(x)
+
+
 TRANSFORMS = {
+    "dispatch mode": under_a_mode,
     "jvp": PLACES["jvp"],
     "vjp": lambda model, x: torch.func.vjp(model, x)[0],
     "dual numbers": by_dual_numbers,

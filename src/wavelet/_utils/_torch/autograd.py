@@ -32,6 +32,11 @@ def runs_unknown_code(kind: type) -> bool:
     return issubclass(kind, BackwardCFunction) and not issubclass(function, SelfContainedFunction)
 
 
+def is_multi_grad_hook(hook: object) -> bool:
+    """Whether ``register_multi_grad_hook`` has made this hook, in order to wait for the gradients of all tensors."""
+    return getattr(hook, "__qualname__", "").startswith("register_multi_grad_hook.<locals>.get_inner_hook")
+
+
 def clear_cached_weights() -> None:
     """Drop the weights that autocast and ``parametrize.cached()`` keep. Their nodes belong to an earlier forward."""
     torch.clear_autocast_cache()

@@ -162,6 +162,8 @@ def suits_fused_kernel(parameter: Tensor, *companions: Tensor) -> bool:
     is_plain = type(parameter) is nn.Parameter and parameter.is_floating_point()
     if not is_plain or parameter.device.type not in ("cpu", "cuda"):
         return False
+    if parameter.dtype is torch.float16:  # the loop's second moment underflows, whereas the kernel's does not
+        return False
     # The kernel walks through all tensors in the order in which they lie in memory.
     form = parameter.shape, parameter.stride(), parameter.dtype
     return all(not tensor.is_sparse and (tensor.shape, tensor.stride(), tensor.dtype) == form for tensor in companions)

@@ -33,12 +33,13 @@ def before_first_module_call(action: Callable[[], None]) -> Iterator[None]:
 def _intercept(stack: ExitStack, torch: ModuleType) -> None:
     original = torch.nn.Module.__call__
 
-    def call_module(module: Any, /, *args: Any, **kwargs: Any) -> Any:
+    # Torch's profiler reads the variable named ``self`` in each frame of this method, and crashes without one.
+    def call_module(self: Any, /, *args: Any, **kwargs: Any) -> Any:
         if not torch.compiler.is_compiling():
             with _lock:
                 for waiting in _waiting:
                     waiting.close()
-        return original(module, *args, **kwargs)
+        return original(self, *args, **kwargs)
 
     lend_attribute(stack, torch.nn.Module, "__call__", call_module)
 

@@ -115,7 +115,8 @@ class CheckpointedBlock:
 def _true_value(cell: Cell) -> Tensor:
     if cell.value is None:
         raise LazyTensorError(
-            "a checkpointed block reads the padding when it is recomputed, but did not in its forward"
+            "a checkpointed block, or a mode around the backward, reads the padding when the block is recomputed, "
+            "but did not in its forward"
         )
     return cell.value
 

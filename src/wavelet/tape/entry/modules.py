@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from wavelet._utils._torch.ambient import dynamo_callback, has_usual_dispatch, never_compiled, num_function_modes
-from wavelet._utils._torch.interception import has_forward_derivatives, is_in_transform, saved_tensor_hooks
+from wavelet._utils._torch.interception import saved_tensor_hooks
 from wavelet._utils._torch.modules import child_table, forward_hooks_of, has_any_hooks, is_cache, parameter_table
 from wavelet._utils._torch.replacements import replaced_operator
 from wavelet.batch import cost
@@ -104,10 +104,9 @@ def _call_outermost(original: _Call, module: Any, claim: Claim, args: Any, kwarg
     obstacle = claim.obstacle or _obstacle(module, model, large, has_cache=has_cache)
     if obstacle := obstacle or (against_programs(model, module) if is_passive else ""):
         savings.unoptimized[obstacle] += 1
-        is_transformed = obstacle == _OBSERVED and (is_in_transform() or has_forward_derivatives())
         here.is_idle = True
         try:
-            with noting_torchs_masks(model) if is_transformed else nullcontext():
+            with noting_torchs_masks(model) if obstacle == _OBSERVED else nullcontext():
                 return original(module, *args, **kwargs)
         finally:
             here.is_idle = False

@@ -2,7 +2,7 @@
 
 A reversible network restores the random state to repeat its dropout, and may do so in a backward, under a transform or
 outside any module. No handler of a forward sees that call, so it is recognized by the seed that it would draw,
-and gets the fast mask. If a transform of the model has drawn first, the forward gets torch's mask in the same way.
+and gets the fast mask. If torch has run the model first, under a mode or a transform, a forward gets torch's mask.
 """
 
 import math
@@ -41,14 +41,14 @@ class _RecentMasks:
     """The latest masks of the process's optimized models, by their seeds.
 
     Attributes:
-        num_transforms: How many calls of such models are running under a transform.
+        num_observed_calls: How many calls of such models are running under a mode or a transform.
     """
 
     def __init__(self) -> None:
         self._by_seed: OrderedDict[int, _Drawn] = OrderedDict()
         self._step = 0
         self._last_step_of_torchs = -math.inf
-        self.num_transforms = 0
+        self.num_observed_calls = 0
 
     def install(self, stack: ExitStack) -> None:
         stack.callback(self._by_seed.clear)
@@ -82,7 +82,7 @@ class _RecentMasks:
                 return None
             draw_seed()  # so that the next mask is found too
             return drawn.kept().reshape(shape)
-        if self.num_transforms:
+        if self.num_observed_calls:
             self.add(seed, 1 - probability, shape, None)
             self._last_step_of_torchs = self._step
         return None
@@ -104,13 +104,13 @@ def has_fast_masks(forward: ForwardPass) -> bool:
 
 @contextmanager
 def noting_torchs_masks(model: ModelState) -> Iterator[None]:
-    """Remember the random states from which torch draws masks, while it runs the model under a transform."""
+    """Remember the random states from which torch draws masks, while a mode or a transform watches the model."""
     _keep_patched(model)
-    _RECENT.num_transforms += 1
+    _RECENT.num_observed_calls += 1
     try:
         yield
     finally:
-        _RECENT.num_transforms -= 1
+        _RECENT.num_observed_calls -= 1
 
 
 def draw_mask(forward: ForwardPass, rate: float, shape: Sequence[int]) -> Mask:
@@ -131,7 +131,7 @@ def draw_attention_mask(forward: ForwardPass, rate: float, scores_shape: tuple[i
 
 
 def _keep_patched(model: ModelState) -> None:
-    """The patch begins with a model's first fast mask or transform, so that small models pay nothing for it."""
+    """The patch begins with a model's first mask that it must know, so that small models pay nothing for it."""
     if model not in _patching_models:
         _patching_models.add(model)
         _PATCH.apply_during_life_of(model)

@@ -38,6 +38,10 @@ class Substitute(Tensor):
         """
         raise NotImplementedError
 
+    def as_subclass(self, cls: type[Any]) -> Any:
+        """Torch's method does not ask ``__torch_function__``."""
+        return self.plain("as_subclass").as_subclass(cls)
+
     def _refuse_unseen_use(self) -> None:
         """Code that has taken this object unseen would send a gradient to it, where that would be lost.
 

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
-from wavelet._utils._torch.autograd import current_backward, is_reached, run_after
+from wavelet._utils._torch.autograd import current_backward, is_multi_grad_hook, is_reached, run_after
 from wavelet.tape.errors import LazyTensorError
 from wavelet.tape.lazy.parts import KnownPart
 from wavelet.tape.lazy.rows import RowPiece
@@ -66,6 +66,8 @@ def hook_pieces(handle: RemovableHandle, value: Tensor, pieces: Sequence[RowPiec
     def on_share(wanted: Tensor | None, earlier_nodes: list[Any], gradient: Tensor | None) -> Tensor | None:
         if gradient is None or handle.id not in hooks or is_reached(node):
             return None
+        if is_multi_grad_hook(hooks[handle.id]):  # which waits for the nodes that this backward does not reach
+            raise LazyTensorError("register_multi_grad_hook got a tensor whose real tokens were already used")
         shares.add(geometry.spread(wanted, gradient))
         if any(map(is_reached, earlier_nodes)):  # an earlier piece gets its share later
             return None
