@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from wavelet._utils.lazy import export_lazily
 from wavelet.exchange.choice import Choice
 from wavelet.exchange.errors import ExchangeError
-from wavelet.exchange.exchange import Alone, Count, Exchange, ExchangeRuntime, Gradients, Setting, Share
+from wavelet.exchange.exchange import Alone, Count, Exchange, ExchangeRuntime, Gradients, Share
 from wavelet.exchange.factory import check_exchange, connect
 
 if TYPE_CHECKING:
@@ -52,7 +52,6 @@ __all__ = [
     "ParameterServer",
     "ParzenSGD",
     "PrivateGossip",
-    "Setting",
     "Share",
     "Strategy",
     "Trajectory",

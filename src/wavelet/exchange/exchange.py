@@ -1,7 +1,7 @@
 """Defines the interfaces between a runtime and the code that synchronizes its ranks.
 
 The runtime calls an `Exchange` at each stage of an update, and the exchange calls back through `ExchangeRuntime`.
-`Setting` offers those calls as separate callbacks. `Alone` is the exchange of a rank that does not synchronize.
+`Alone` is the exchange of a rank that does not synchronize.
 """
 
 from abc import ABC, abstractmethod
@@ -29,7 +29,7 @@ class Share(NamedTuple):
 
 
 class ExchangeRuntime(ABC):
-    """What an exchange may ask of the runtime that it serves. Both runtimes implement this interface.
+    """What an exchange may ask of the runtime that it serves. That is an engine's or the launcher's.
 
     A wave is identified by its index, and a parameter by its index in the user's ``model.parameters()``. A *round* is
     the set of batches or microbatches whose gradients are summed for one update.
@@ -120,147 +120,6 @@ class ExchangeRuntime(ABC):
         return ()
 
 
-class Setting(ExchangeRuntime):
-    """The argument of `Exchange.attach`, which adapts between an `ExchangeRuntime` and separate callbacks.
-
-    An exchange can call either `runtime` or the callbacks, which are attributes under the names of the arguments. Each
-    callback corresponds to one method of `ExchangeRuntime`, and the other arguments to its attributes.
-
-    Args:
-        weights: The parameters of each wave.
-        num_trajectories: The number of independent sets of weights.
-        newest: See `ExchangeRuntime.newest_wave`.
-        buffers: The model's buffers.
-        num_parts: How many gradients a rank contributes to an update.
-        predicting: The waves whose updates only predict weights.
-        early: Whether an update uses only the gradients of its own wave.
-        share: See `ExchangeRuntime.round_share`.
-        was_read: See `ExchangeRuntime.release_sum`.
-        fold: See `ExchangeRuntime.take_gradients`.
-        running: See `ExchangeRuntime.wave_stream`.
-        unscale: See `ExchangeRuntime.unscale_gradients`.
-        inverse_scale: See `ExchangeRuntime.inverse_loss_scale`.
-        wait: See `ExchangeRuntime.wait_until`.
-        changed: See `ExchangeRuntime.notify_waiters`.
-        listen: See `ExchangeRuntime.add_gradient_listener`. None selects its default implementation.
-        counts: See `ExchangeRuntime.loss_counts`. None means that no counts are offered.
-        embeddings: See `ExchangeRuntime.embedding_indexes`.
-    """
-
-    _source: ExchangeRuntime | None
-
-    def __init__(
-        self,
-        weights: Sequence[Sequence[nn.Parameter]],
-        *,
-        num_trajectories: int,
-        newest: Callable[[], int],
-        buffers: list[Tensor | None],
-        num_parts: int,
-        predicting: Collection[int],
-        early: bool,
-        share: Callable[[int, int], Share | None],
-        was_read: Callable[[int], None],
-        fold: Callable[[int, Sequence[int]], Gradients],
-        running: Callable[[int], AbstractContextManager[Any]],
-        unscale: Callable[[list[Tensor], int], None],
-        inverse_scale: Callable[[int], float],
-        wait: Callable[[int, Callable[[], bool]], None],
-        changed: Callable[[], None],
-        listen: Callable[[int, Callable[[int], None]], None] | None = None,
-        counts: Callable[[], Mapping[str, float]] | None = None,
-        embeddings: Callable[[], Sequence[int]] = tuple,
-    ) -> None:
-        self.weights = [list(wave) for wave in weights]
-        self.num_trajectories, self.newest, self.buffers = num_trajectories, newest, buffers
-        self.num_parts, self.predicting = num_parts, predicting
-        self.early, self.running = early, running
-        self.share, self.was_read, self.fold = share, was_read, fold
-        self.unscale, self.inverse_scale = unscale, inverse_scale
-        self.wait, self.changed = wait, changed
-        self.listen = listen or super().add_gradient_listener
-        self.counts, self.embeddings = counts, embeddings
-
-    @classmethod
-    def of(cls, runtime: ExchangeRuntime) -> Setting:
-        """Return a setting whose callbacks are the methods of ``runtime``."""
-        setting = cls(
-            runtime.weights,
-            num_trajectories=runtime.num_trajectories,
-            newest=runtime.newest_wave,
-            buffers=runtime.buffers,
-            num_parts=runtime.num_parts,
-            predicting=runtime.predicting,
-            early=runtime.updates_per_wave,
-            share=runtime.round_share,
-            was_read=runtime.release_sum,
-            fold=runtime.take_gradients,
-            running=runtime.wave_stream,
-            unscale=runtime.unscale_gradients,
-            inverse_scale=runtime.inverse_loss_scale,
-            wait=runtime.wait_until,
-            changed=runtime.notify_waiters,
-            listen=runtime.add_gradient_listener,
-            counts=runtime.loss_counts if runtime.offers_counts else None,
-            embeddings=runtime.embedding_indexes,
-        )
-        setting._source = runtime
-        return setting
-
-    @property
-    def runtime(self) -> ExchangeRuntime:
-        """The runtime that was given to `of`, or this setting if its callbacks were supplied or replaced."""
-        return self if self._source is None else self._source
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        vars(self)["_source"] = None  # Calling the runtime directly would bypass a replaced callback.
-        super().__setattr__(name, value)
-
-    @property
-    def updates_per_wave(self) -> bool:  # type: ignore[override]
-        return self.early
-
-    @property
-    def offers_counts(self) -> bool:  # type: ignore[override]
-        return self.counts is not None
-
-    def newest_wave(self) -> int:
-        return self.newest()
-
-    def round_share(self, wave: int, number: int) -> Share | None:
-        return self.share(wave, number)
-
-    def take_gradients(self, wave: int, indexes: Sequence[int]) -> Gradients:
-        return self.fold(wave, indexes)
-
-    def release_sum(self, wave: int) -> None:
-        self.was_read(wave)
-
-    def unscale_gradients(self, gradients: list[Tensor], wave: int) -> None:
-        self.unscale(gradients, wave)
-
-    def inverse_loss_scale(self, wave: int) -> float:
-        return self.inverse_scale(wave)
-
-    def wave_stream(self, wave: int) -> AbstractContextManager[Any]:
-        return self.running(wave)
-
-    def wait_until(self, number: int, ready: Callable[[], bool]) -> None:
-        self.wait(number, ready)
-
-    def notify_waiters(self) -> None:
-        self.changed()
-
-    def add_gradient_listener(self, wave: int, listener: Callable[[int], None]) -> None:
-        self.listen(wave, listener)
-
-    def loss_counts(self) -> Mapping[str, float]:
-        return {} if self.counts is None else self.counts()
-
-    def embedding_indexes(self) -> Sequence[int]:
-        return self.embeddings()
-
-
 class Count(ABC):
     """The number of microbatches that all ranks contribute to an update, known once each has announced its own."""
 
@@ -301,12 +160,15 @@ class Exchange:
     overlaps: bool = True
     """Whether the next exchange may begin before the current one has finished."""
 
+    sends_before_forward: bool = False
+    """Whether it sends during a forward, so that it gains only if `begins` precedes that forward."""
+
     max_step_norm: float | None = None
     """The limit on the norm of one plain SGD step, or None for no limit."""
 
-    def attach(self, setting: Setting) -> None:
-        """Connect this exchange to ``setting.runtime``. The engine calls this once, before training starts."""
-        self._setting = setting
+    def attach(self, runtime: ExchangeRuntime) -> None:
+        """Connect this exchange to the runtime that it serves. That calls this once, before training starts."""
+        self._runtime = runtime
 
     def watch(self, describe: Callable[[], dict[str, Any]], on_failure: Callable[[BaseException], None]) -> None:
         """Start sending heartbeats to the other ranks, and watching for their failures.
@@ -343,7 +205,7 @@ class Exchange:
         Returns:
             The wave that has the newest weights, which is the same on all ranks.
         """
-        return self._setting.runtime.newest_wave()
+        return self._runtime.newest_wave()
 
     def begins(
         self, wave: int, number: int, count: int, numbers: Sequence[float], rate: float, trained: Sequence[bool]
@@ -370,7 +232,7 @@ class Exchange:
             total: This rank's summed gradients, except those that were already sent. The exchange may modify them.
             share: The weight of this rank's gradients in the mean.
         """
-        self._setting.runtime.unscale_gradients([gradient for gradient in total if gradient is not None], wave)
+        self._runtime.unscale_gradients([gradient for gradient in total if gradient is not None], wave)
         return total, share.size
 
     def numbers(self, wave: int) -> list[float] | None:

@@ -19,7 +19,6 @@ from tests.support.logs import Log
 from tests.support.texts import WORDS, Text, assert_close, classify, logits, next_token, schedule_as_large, texts
 from wavelet._utils._torch.distributed import default_store
 from wavelet.batch import cost
-from wavelet.engine.asynchronous import setup
 from wavelet.exchange.compression.gradients import Coarse
 
 pytestmark = pytest.mark.usefixtures("large_models")
@@ -217,7 +216,7 @@ def test_a_tensor_attribute_is_refused_only_if_it_carries_state(reads):
 
 @pytest.mark.parametrize(("options", "is_fused"), [({}, True), ({"fused": False}, None), ({"microbatches": 1}, None)])
 def test_a_large_model_gets_the_fused_step(monkeypatch, options, is_fused):
-    monkeypatch.setattr(setup, "_MIN_FUSED_ELEMENTS", 0)
+    monkeypatch.setattr("wavelet.engine.asynchronous.rules.rule._MIN_FUSED_ELEMENTS", 0)
     model, seen, batches = Text(depth=1), Log(), list(map(texts, range(4)))
     adam = partial(torch.optim.AdamW, eps=1e-4)
     wanted, optimizer = serial(model, classify, [batches], "neighbour", adam), adam(model.parameters())

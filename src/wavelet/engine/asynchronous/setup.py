@@ -22,17 +22,11 @@ from wavelet.engine.asynchronous.wave import WaveGroup
 from wavelet.engine.common.meeting import meet_ranks
 from wavelet.engine.common.options import Options
 from wavelet.engine.optimizers import LossScale
-from wavelet.exchange import Exchange, ExchangeRuntime, Setting, Share
+from wavelet.exchange import Exchange, ExchangeRuntime, Share
 from wavelet.exchange.sync.rows import embeddings_of
 from wavelet.exchange.transport.fsdp import is_sharded
 from wavelet.microbatches.rehearsal import RehearsalClock
 from wavelet.model.buffers_and_attributes import BufferSlots
-
-_MIN_FUSED_ELEMENTS = 2**20
-"""The smallest model whose updates are fused.
-
-A smaller one takes about a millisecond either way, so its results stay bitwise equal to those of the user's optimizer.
-"""
 
 
 class Machinery(NamedTuple):
@@ -93,11 +87,11 @@ def make_machinery(options: Options, user_state: UserState, num_waves: int, cloc
     obstacle = against_runners(options, model, device)
     # The ranks' weights stay equal only if all of them round alike, whatever schedules their batches have.
     may_change_bits, is_fused = exchange.of_first((not obstacle, options.tuning.fused))
-    if may_change_bits and is_fused and sum(map(Tensor.numel, user_state.parameters)) >= _MIN_FUSED_ELEMENTS:
-        rule.fuse_steps()
+    if may_change_bits and is_fused:
+        rule.fuse_steps_if_large()
     embeddings = embeddings_of(model, only_sparse=not may_change_bits)
     sync = ReplicaSync(waves, rule, device, buffers, embeddings, bounded=bounded, has_runners=not obstacle)
-    exchange.attach(Setting.of(sync))
+    exchange.attach(sync)
     runners = Runners(waves, device, options, obstacle, clock)
     forward = Forward(options, device, buffers, user_state, exchange, runners, weighs=make_rule.whole_rounds)
     return Machinery(device, exchange, rule, waves, forward, Memory(options.memory_limit, waves, rule, device))

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from wavelet._utils._torch import foreach
 from wavelet.exchange.algorithms.strategy import Strategy, Trajectory
-from wavelet.exchange.exchange import Count, Gradients, Setting
+from wavelet.exchange.exchange import Count, ExchangeRuntime, Gradients
 from wavelet.exchange.groups import group_of
 from wavelet.exchange.sync.local_updates import LocalUpdates
 from wavelet.exchange.sync.strategy_checks import check_like_weights
@@ -162,9 +162,9 @@ class AsyncMessages(LocalUpdates):
         self._early: list[_Message] = []  # From ranks that loaded a state or unfroze a layer before this one.
         self._known: dict[int, list[int]] = {}  # The sets of trained weights, by checksum.
 
-    def attach(self, setting: Setting) -> None:
-        """Connect to the engine's runtime, which ``setting`` holds, and refuse a rank with several trajectories."""
-        super().attach(setting)
+    def attach(self, runtime: ExchangeRuntime) -> None:
+        """Connect to the runtime, and refuse a rank with several trajectories."""
+        super().attach(runtime)
         if len(self._trajectories) > 1:
             raise ValueError(
                 f"{self._name} sends the weights of a rank, and under update='neighbour' each wave has its own: use "

@@ -32,7 +32,7 @@ from wavelet.exchange.algorithms.all_reduce import AllReduce
 from wavelet.exchange.algorithms.strategy import Strategy, Trajectory
 from wavelet.exchange.buckets import BUCKET_BYTES, BucketLayout
 from wavelet.exchange.compression.codecs import codec_of
-from wavelet.exchange.exchange import Count, Gradients, Own, Setting, Share
+from wavelet.exchange.exchange import Count, ExchangeRuntime, Gradients, Own, Share
 from wavelet.exchange.sync.buffers import AveragedBuffers
 from wavelet.exchange.sync.ordered import OrderedAllReduce
 from wavelet.exchange.sync.strategy_checks import checked_merge, checked_peers
@@ -87,10 +87,10 @@ class LocalUpdates(AmongRanks):
         self._keeps = {**strategy.keeps, **self._compression_state}
         self._layouts: dict[tuple[bool, ...], BucketLayout] = {}
 
-    def attach(self, setting: Setting) -> None:
-        super().attach(setting)
+    def attach(self, runtime: ExchangeRuntime) -> None:
+        super().attach(runtime)
         if self._warm_up is not None:
-            self._warm_up.attach(setting)
+            self._warm_up.attach(runtime)
         self._buffers = AveragedBuffers(self._runtime.buffers)
         ranks = self._channel.ranks
         notes: dict[str, Any] = {}  # All trajectories share them.

@@ -24,7 +24,7 @@ from wavelet.exchange.compression.gradients import Coarse, Compression, Lower
 from wavelet.exchange.compression.power_sgd import PowerSGD
 from wavelet.exchange.counts import agreed, offer
 from wavelet.exchange.errors import ExchangeError
-from wavelet.exchange.exchange import Count, Gradients, Setting, Share
+from wavelet.exchange.exchange import Count, ExchangeRuntime, Gradients, Share
 from wavelet.exchange.sync.rows import NUM_COLLECTIVES, sum_rows
 from wavelet.exchange.transport.channel import AmongRanks, Channel, Flight
 
@@ -87,8 +87,8 @@ class OrderedAllReduce(AmongRanks):
         self._current: BucketLayout | None = None
         self._pattern: tuple[bool, ...] | None = None
 
-    def attach(self, setting: Setting) -> None:
-        super().attach(setting)
+    def attach(self, runtime: ExchangeRuntime) -> None:
+        super().attach(runtime)
         usual = self.num_ranks * self._runtime.num_parts
         # Dividing by a power of two is exact, so it can be done early, at no cost, while copying into the bucket.
         self._factor = 1 / usual if self._compression.scales and usual & (usual - 1) == 0 else 1.0

@@ -24,7 +24,7 @@ from torch import Tensor
 
 from wavelet.exchange.algorithms.strategy import Strategy, Trajectory
 from wavelet.exchange.buckets import BucketLayout
-from wavelet.exchange.exchange import Count, Setting
+from wavelet.exchange.exchange import Count, ExchangeRuntime
 from wavelet.exchange.partial_sync import PartialSyncPlan, PartialSyncSchedule, Times, pieces_of
 from wavelet.exchange.sync.local_updates import LocalUpdates
 from wavelet.exchange.sync.weights import Averaging
@@ -40,6 +40,8 @@ class Streaming(LocalUpdates):
         fills: Whether to use idle link time to send layers more than once per period. None does so except on a CPU.
     """
 
+    sends_before_forward = True
+
     def __init__(self, channel: Channel, strategy: Strategy, *, measures: bool, fills: bool | None) -> None:
         super().__init__(channel, strategy)
         assert isinstance(strategy.period, int)
@@ -48,8 +50,8 @@ class Streaming(LocalUpdates):
         self._iteration_seconds: deque[float] = deque(maxlen=4 * self._period_length)
         self._seconds_per_byte: deque[float] = deque(maxlen=64)
 
-    def attach(self, setting: Setting) -> None:
-        super().attach(setting)
+    def attach(self, runtime: ExchangeRuntime) -> None:
+        super().attach(runtime)
         self._link = self._channel.ranks.link() if self._measures else (0.0, 0.0)
         self._times = {0: Times.by_size(self._runtime.weights[0], self._period_length)}  # Keyed by their first period.
         self._weights.pieces = pieces_of(self._runtime.weights[0])

@@ -18,7 +18,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from wavelet.exchange.errors import ExchangeError
-from wavelet.exchange.exchange import Count, Exchange, ExchangeRuntime, Setting
+from wavelet.exchange.exchange import Count, Exchange, ExchangeRuntime
 from wavelet.exchange.transport.heartbeat import Heartbeat
 from wavelet.exchange.transport.ranks import Ranks
 
@@ -37,14 +37,9 @@ class Channel:
         self.under_way: set[tuple[int, int]] = set()
         """The (exchange, collective) numbers that a native thread is still waiting for."""
 
-    def attach(self, setting: Setting) -> None:
+    def attach(self, runtime: ExchangeRuntime) -> None:
         """Connect the channel to the runtime that waits for its collectives."""
-        self._setting = setting
-
-    @property
-    def runtime(self) -> ExchangeRuntime:
-        """The runtime that this channel serves."""
-        return self._setting.runtime
+        self.runtime = runtime
 
     def watch(self, describe: Callable[[], dict[str, Any]], on_failure: Callable[[BaseException], None]) -> None:
         """Start sending heartbeats, and watching for other ranks' failures, as `Exchange.watch` describes."""
@@ -184,13 +179,9 @@ class AmongRanks(Exchange):
         self.ordering = channel.ranks.ordering
         self._channel = channel
 
-    def attach(self, setting: Setting) -> None:
-        super().attach(setting)
-        self._channel.attach(setting)
-
-    @property
-    def _runtime(self) -> ExchangeRuntime:
-        return self._setting.runtime
+    def attach(self, runtime: ExchangeRuntime) -> None:
+        super().attach(runtime)
+        self._channel.attach(runtime)
 
     def watch(self, describe: Callable[[], dict[str, Any]], on_failure: Callable[[BaseException], None]) -> None:
         self._channel.watch(describe, on_failure)

@@ -19,6 +19,12 @@ from wavelet.engine.optimizers.several import kind
 from wavelet.exchange import Count, Exchange, Share
 from wavelet.waves.update_rules import UpdateSettings
 
+_MIN_FUSED_ELEMENTS = 2**20
+"""The smallest model whose updates are fused.
+
+A smaller one takes about a millisecond either way, so its results stay bitwise equal to those of the user's optimizer.
+"""
+
 
 class UpdateRule(ABC):
     """Owns the weights of all waves and the optimizers that change them. Its methods run one at a time, in batch order.
@@ -112,11 +118,11 @@ class UpdateRule(ABC):
                 for wave in self.weights:
                     wave[index].data = parameter.data
 
-    def fuse_steps(self) -> None:
+    def fuse_steps_if_large(self) -> None:
         """Reduce the updates' passes over memory, such as by using the fused kernel wherever the default rule would."""
-        self._is_fused = True
+        self._is_fused = sum(map(Tensor.numel, self.weights[0])) >= _MIN_FUSED_ELEMENTS
         for copy in self.optimizers:
-            copy.is_fused = True
+            copy.is_fused = self._is_fused
 
     def separate(self) -> None:
         """Give each wave its own copy of the shared weights, since some are now trained. All waves must be idle."""

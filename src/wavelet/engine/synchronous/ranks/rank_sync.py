@@ -19,7 +19,7 @@ from wavelet.engine.optimizers import Numbers, changed_entries, read_hyper_param
 from wavelet.engine.runner.model import Model
 from wavelet.engine.runner.peers import Peers
 from wavelet.exact_waves.counts import WaveCounts
-from wavelet.exchange import Count, Exchange, ExchangeRuntime, Setting, Share
+from wavelet.exchange import Count, Exchange, ExchangeRuntime, Share
 from wavelet.exchange.sync.halves import AllReduceInHalves
 from wavelet.exchange.sync.rows import embeddings_of
 from wavelet.waves.turns import Turns
@@ -66,7 +66,7 @@ class RankSync(ExchangeRuntime):
         self.num_parts = options.settings.accumulate
 
         self.remember_weights()
-        exchange.attach(Setting.of(self))
+        exchange.attach(self)
         exchange.watch(self._describe, self._turns.fail)
         for wrapper in model.wrappers:
             self.give_way_to(wrapper)
