@@ -46,7 +46,7 @@ class Waves:
         optimizer: The optimizer, as ``accelerator.prepare`` returned it.
         loss: The function ``loss(model, batch)``, as for `wavelet.Wavelet`.
         options: Other arguments of `wavelet.Wavelet`. Without ``loss``, the options that act on the forward, such as
-            ``budget``, select ``update="predicted"``.
+            ``budget``, need an asynchronous rule.
 
     Raises:
         ValueError: An option cannot be combined with the accelerator's settings.
@@ -125,8 +125,6 @@ class Waves:
         unmet = [name for name in ("grad_scaler", *(() if self._loss else _OF_THE_FORWARD)) if options.get(name)]
         if options.get("accumulate") not in (None, self._accelerator.gradient_accumulation_steps):
             unmet.append("accumulate")
-        if unmet and not (options.get("update") or options.get("plan") or self._loss):
-            options["update"] = "predicted"
         for name in unmet if rule_of(options) == "synchronous" else ():
             remedy = (
                 "pass loss=, and call waves.backward(batch)" if name in _OF_THE_FORWARD else "set it in Accelerator"
