@@ -43,6 +43,7 @@ nav:
 - Research methods (experimental):
   - Index of the papers: papers.md
   - Slow networks: strategies.md
+  - Another update for a script: script-updates.md
   - Asynchronous rules: update-rules.md
 - Releases:
   - Changelog: CHANGELOG.md

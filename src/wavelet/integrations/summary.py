@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:  # the launcher imports this file before the script imports torch
     from wavelet.exact_waves.counts import WaveCounts
+    from wavelet.integrations.updates.counts import UpdateCounts
     from wavelet.tape.savings import Savings
     from wavelet.waves.schedules import Schedule
 
@@ -68,12 +69,12 @@ class ExitSummary:
         self._batches = _EngineBatches()
         self._watched: dict[str, list[Savings]] = defaultdict(list)  # by activity; these counts still grow
         self._evaluated: Savings | None = None  # the sum of the batches that trainers have evaluated
-        self._waves: list[WaveCounts] = []
+        self._waves: list[WaveCounts | UpdateCounts] = []
         self._waiting = 0.0
         self._num_patches = 0
         self._process: int | None = None  # the id of the process that reports, unlike its forks
         self._is_first_rank = True
-        self._has_failed = False
+        self.failure: BaseException | None = None
 
     @contextmanager
     def counting(self) -> Iterator[None]:
@@ -93,7 +94,7 @@ class ExitSummary:
         self._watched["training"].append(training)
         self._watched["evaluation"].append(evaluation)
 
-    def watch_waves(self, counts: WaveCounts) -> None:
+    def watch_waves(self, counts: WaveCounts | UpdateCounts) -> None:
         """Report these counts as they will be at the end."""
         self._waves.append(counts)
 
@@ -112,16 +113,16 @@ class ExitSummary:
             self._is_first_rank = is_first_rank()
             self._batches.count(schedule)
 
-    def note_failure(self) -> None:
+    def note_failure(self, error: BaseException) -> None:
         """Note that the script has ended with an error, and so may not have reached its model."""
-        self._has_failed = True
+        self.failure = RuntimeError(repr(error))  # the error itself would keep the frames of the script alive
 
     def report(self) -> None:
         """Print the summary to standard error on the first rank, and start counting anew."""
         lines = list(self._lines())
         self._batches, self._watched, self._evaluated = _EngineBatches(), defaultdict(list), None
         self._waves, self._waiting = [], 0.0
-        if not lines and self._num_patches and not self._has_failed and not _is_worker():
+        if not lines and self._num_patches and self.failure is None and not _is_worker():
             lines = [_NO_MODEL]
         has_other_rank = any(os.environ.get(name, "0") not in ("0", "-1") for name in _RANK_VARIABLES)
         is_main = self._process == os.getpid() and self._is_first_rank and not has_other_rank

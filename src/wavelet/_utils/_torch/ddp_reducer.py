@@ -40,6 +40,12 @@ _KNOWN_OPTIONS = frozenset(
     }
 )
 """DDP's options with which the waves are known to give its results. Any other must have its default."""
+WITHOUT_SYNC = {
+    "require_backward_grad_sync": False,
+    "require_forward_param_sync": False,
+    "_static_graph_delay_allreduce_enqueued": True,
+}
+"""The flags with which a wrapper exchanges neither its gradients nor its buffers."""
 
 
 def before_forwards(stack: ExitStack, notice: Callable[[Any], None]) -> None:
@@ -71,6 +77,16 @@ def _call_first(stack: ExitStack, owner: type, name: str, notice: Callable[[Any]
         return original(instance, *args, **kwargs)
 
     lend_attribute(stack, owner, name, method)
+
+
+def sync_flags(wrapper: Any) -> dict[str, bool]:
+    """Return the wrapper's values for `WITHOUT_SYNC` as they would be outside of ``no_sync``."""
+    return {name: getattr(wrapper, name, False) for name in WITHOUT_SYNC} | {"require_backward_grad_sync": True}
+
+
+def set_sync_flags(wrapper: Any, flags: dict[str, bool]) -> None:
+    """Give the wrapper such values."""
+    vars(wrapper).update(flags)
 
 
 def register_hook(wrapper: Any, hook: CommunicationHook) -> None:

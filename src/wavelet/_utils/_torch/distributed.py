@@ -1,11 +1,14 @@
 """Private parts of `torch.distributed`."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from datetime import timedelta
 from typing import Any
 
 import torch
 import torch.distributed as dist
+
+from wavelet._utils._torch.patches import lend_attribute
 
 
 def default_store() -> Any:
@@ -18,6 +21,21 @@ def default_timeout(group: dist.ProcessGroup | None = None) -> timedelta | None:
     world: Any = group or dist.group.WORLD
     options = (getattr(world._get_backend(device), "options", None) for device in world._device_types)
     return max((option._timeout for option in options if hasattr(option, "_timeout")), default=None)  # type: ignore[union-attr]
+
+
+def before_destruction(stack: ExitStack, notice: Callable[[], None]) -> None:
+    """Until ``stack`` closes, call ``notice`` before the default group is destroyed, and with it all others.
+
+    A script may have imported ``destroy_process_group`` by its name, so this patches the first call that it makes.
+    """
+    original = dist.ProcessGroup._has_hooks
+
+    def has_hooks(group: dist.ProcessGroup) -> bool:
+        if group is dist.group.WORLD:
+            notice()
+        return original(group)
+
+    lend_attribute(stack, dist.ProcessGroup, "_has_hooks", has_hooks)
 
 
 def broadcast_coalesced(tensors: Sequence[torch.Tensor]) -> None:

@@ -3,11 +3,14 @@
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
 from torch.optim.optimizer import Optimizer, _global_optimizer_post_hooks, _global_optimizer_pre_hooks
+from torch.utils.hooks import RemovableHandle
+
+from wavelet._utils._torch.patches import lend_attribute
 
 GROWTH_TRACKER = "_growth_tracker"
 """The key under which a GradScaler saves its count of finite steps."""
@@ -96,6 +99,46 @@ def has_observed_step(optimizer: Optimizer, *, only_inside: bool = False) -> boo
 def drop_post_step_hooks(optimizer: Optimizer) -> None:
     """Give the optimizer an empty table of post-step hooks, leaving a shared one unchanged."""
     optimizer._optimizer_step_post_hooks = OrderedDict()
+
+
+def without_own_hooks(optimizer: Optimizer) -> Optimizer:
+    """Return a shallow copy without the hooks, the wrapper of ``step`` and the loans of a scaler that it has now."""
+    bare = object.__new__(type(optimizer))
+    for name, value in vars(optimizer).items():
+        if name not in ("step", "grad_scale", "found_inf"):
+            vars(bare)[name] = OrderedDict() if name.startswith("_optimizer_") and name.endswith("_hooks") else value
+    return bare
+
+
+def put_innermost(optimizer: Any, before: RemovableHandle, after: RemovableHandle) -> None:
+    """Make these the last hook before the optimizer's step, and the first after it."""
+    optimizer._optimizer_step_pre_hooks.move_to_end(before.id)
+    optimizer._optimizer_step_post_hooks.move_to_end(after.id, last=False)
+
+
+def after_unscaling(stack: ExitStack, notice: Callable[[Any, Optimizer, list[torch.Tensor]], None]) -> None:
+    """Until ``stack`` closes, show ``notice`` each scaler's flags for infinite gradients, which it may change."""
+    original = torch.amp.GradScaler._unscale_grads_
+
+    def unscale(scaler: Any, optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
+        flags = original(scaler, optimizer, *args, **kwargs)
+        notice(scaler, optimizer, list(flags.values()))
+        return flags
+
+    lend_attribute(stack, torch.amp.GradScaler, "_unscale_grads_", unscale)
+
+
+def unscale_for_step(optimizer: Any) -> bool:
+    """Do what a scaler has left to a fused optimizer: unscale the gradients, and return whether they are finite."""
+    if vars(optimizer).get("found_inf"):
+        return False
+    if (scale := vars(optimizer).get("grad_scale")) is not None:
+        weights = {id(weight): weight for group in optimizer.param_groups for weight in group["params"]}
+        for weight in weights.values():
+            if weight.grad is not None:
+                weight.grad.div_(scale.to(weight.device))
+        optimizer.grad_scale = None
+    return True
 
 
 def mark_stepped(optimizer: Any) -> None:

@@ -5,7 +5,7 @@ import zlib
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from wavelet._utils._torch.collectives import has_other_ranks
@@ -31,7 +31,28 @@ def meet_ranks(
         warn(f"overlap_forward=True has no effect, because {obstacle.cause}. {obstacle.remedy}".rstrip(), OptionWarning)
     if options.exchange is None:
         return Alone()
-    parameters, buffers, known = list(model.parameters()), list(model.buffers()), optimizer.state
+    parameters, buffers = list(model.parameters()), list(model.buffers())
+    trained_facts, states = shared_state(parameters, optimizer)
+    facts = {
+        "the version of wavelet": __version__,
+        "waves": "auto" if options.chosen else num_waves,
+        "update": options.update,
+        "accumulate": options.settings.accumulate,
+        "resync": options.settings.resync,
+        "clip_grad_norm": options.settings.clip_grad_norm,
+        **trained_facts,
+        "buffers": len(buffers),
+    }
+    choice = options.exchange
+    if obstacle is not None:
+        choice = copy.copy(choice)
+        vars(choice)["overlap_forward"] = False  # it is frozen, and a user's subclass may have any constructor
+    return connect(choice, device, facts, [*parameters, *buffers, *states])
+
+
+def shared_state(parameters: list[nn.Parameter], optimizer: Optimizer) -> tuple[dict[str, Any], list[Tensor]]:
+    """Return the facts of some weights and their optimizer that all ranks must share, and the optimizer's tensors."""
+    known = optimizer.state
     states = [
         (index, *entry) for index, weight in enumerate(parameters) if weight in known for entry in known[weight].items()
     ]
@@ -42,23 +63,12 @@ def meet_ranks(
         for *place, value in states
     ]
     facts = {
-        "the version of wavelet": __version__,
-        "waves": "auto" if options.chosen else num_waves,
-        "update": options.update,
-        "accumulate": options.settings.accumulate,
-        "resync": options.settings.resync,
-        "clip_grad_norm": options.settings.clip_grad_norm,
         "optimizer": kind(optimizer),
         "numbers in its groups": Numbers(read_hyper_parameters(optimizer)).count,
         "parameters": f"{len(shapes)} of shapes and strides with checksum {_checksum(shapes)}",
-        "buffers": len(buffers),
         "state of the optimizer": f"{len(states)} entries with checksum {_checksum(outline)}",
     }
-    choice = options.exchange
-    if obstacle is not None:
-        choice = copy.copy(choice)
-        vars(choice)["overlap_forward"] = False  # it is frozen, and a user's subclass may have any constructor
-    return connect(choice, device, facts, [*parameters, *buffers, *tensors_in([value for *_, value in states])])
+    return facts, list(tensors_in([value for *_, value in states]))
 
 
 def _checksum(values: list[Any]) -> str:

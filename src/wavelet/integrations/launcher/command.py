@@ -5,7 +5,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from wavelet.integrations.launcher.patch import CommandPatch, options_for
+from wavelet.integrations.launcher.patch import METHODS, RULES, CommandPatch, options_for
 from wavelet.integrations.launcher.script import (
     forget_wavelet,
     hide_launcher_in_traceback,
@@ -40,14 +40,16 @@ def launch(arguments: Sequence[str]) -> None:
         parser.error(f"there is no file {target!r}{hint}")
     try:
         switches = {name: value for name in vars(Switches()) if (value := getattr(given, name)) is not None}
-        options = options_for(given.budget, fast_evaluation=not given.no_fast_evaluation, waves=given.waves, **switches)
+        methods = {name: getattr(given, name) for name in METHODS}
+        options = options_for(**methods, fast_evaluation=not given.no_fast_evaluation, **switches)
     except ValueError as error:
         parser.error(str(error))
 
     if own_module := module_named_like_wavelet(target, is_module=given.is_module):
-        budget_note = "" if given.budget is None else " and without the budget"
+        lost = [flag_for(name, True) for name in ("update", "exchange") if name in options]
+        losses = "".join(f" and without {what}" for what in ["the budget"] * ("budget" in options) + lost)
         print(
-            f"Wavelet: the script runs without optimizations{budget_note}, because {own_module} has the name of "
+            f"Wavelet: the script runs without optimizations{losses}, because {own_module} has the name of "
             "Wavelet's package. Rename that module to get them.",
             file=sys.stderr,
         )
@@ -59,10 +61,10 @@ def launch(arguments: Sequence[str]) -> None:
         run(target, scripts_arguments)
     except SystemExit as end:
         if end.code:
-            SUMMARY.note_failure()
+            SUMMARY.note_failure(end)
         raise
-    except BaseException:
-        SUMMARY.note_failure()
+    except BaseException as error:
+        SUMMARY.note_failure(error)
         hide_launcher_in_traceback()
         raise
 
@@ -70,12 +72,14 @@ def launch(arguments: Sequence[str]) -> None:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         "wavelet run",
-        usage="wavelet run [--waves | --budget BUDGET] [OPTIONS] (SCRIPT | -m MODULE) [ARGS ...]",
+        usage="wavelet run [OPTIONS] (SCRIPT | -m MODULE) [ARGS ...]",
         description="Run any training script with Wavelet, without an edit.",
         epilog="On several ranks: torchrun --nproc-per-node 2 -m wavelet run --waves train.py",
         allow_abbrev=False,
     )
     parser.add_argument("--waves", action="store_true", help="Hide half of DDP's all-reduce behind the next forward.")
+    parser.add_argument("--update", metavar="RULE", help=f"Change the update, to {' or '.join(RULES[1:])}.")
+    parser.add_argument("--exchange", help='Replace DDP\'s all-reduce by a strategy, such as "DiLoCo(period=30)".')
     parser.add_argument("--budget", help="Limit a Trainer's memory: auto, a ratio such as 1.25x, or 2GiB.")
     parser.add_argument("--no-fast-evaluation", action="store_true", help="Leave evaluation as the script has it.")
     for name, meaning in _SWITCHES.items():

@@ -27,11 +27,20 @@ class ScriptModels:
 
     Args:
         switches: Those of all models. With ``skip=True``, optimizers on a GPU are optimized too.
+        before_training: Called before each outermost forward that is no evaluation.
         fast_evaluation: Whether evaluations are optimized too.
         on_training: Called for each forward with a gradient, and for each step of an optimizer.
     """
 
-    def __init__(self, switches: Switches, *, fast_evaluation: bool, on_training: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        switches: Switches,
+        before_training: Callable[[], None] | None,
+        *,
+        fast_evaluation: bool,
+        on_training: Callable[[], None],
+    ) -> None:
+        self._before_training = before_training
         self._has_fast_evaluation, self._on_training = fast_evaluation, on_training
         self._switches = switches
         self._training, self._evaluation = Savings(), Savings()
@@ -60,9 +69,11 @@ class ScriptModels:
             self._adopter = None
 
     def _claim(self, module: nn.Module, marked: ModelState | None) -> Claim | None:
+        is_training = torch.is_grad_enabled() or _is_in_training_mode(module)
+        if is_training and self._before_training is not None and next(module.parameters(), None) is not None:
+            self._before_training()
         if marked is not None or self._adopter is None:
             return leave_alone(module, marked)
-        is_training = torch.is_grad_enabled() or _is_in_training_mode(module)
         claim = self._adopter.claim(self._training if is_training else self._evaluation, module, None)
         if claim is None:
             return None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from functools import cached_property
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
@@ -17,9 +18,17 @@ from wavelet.integrations.summary import SUMMARY
 from wavelet.tape.switches import Switches, flag_for
 
 if TYPE_CHECKING:
+    from torch.optim import Optimizer
+
+    from wavelet.exchange import Choice
     from wavelet.integrations.launcher.models import ScriptModels
+    from wavelet.integrations.updates.request import UpdateRequest
     from wavelet.waves.schedules import Schedule
 
+METHODS = "budget", "waves", "update", "exchange"
+"""The options that decide how a script's batches and updates run."""
+RULES = "synchronous", "neighbour", "delayed"
+"""The update rules that need no split of a batch."""
 _UNIT_OF_BYTES = re.compile("([KMGT]I?)?B")
 
 
@@ -29,6 +38,7 @@ class ScriptPatch(FrameworkPatch):
     def __init__(self, options: dict[str, Any], further_wrappers: Iterable[Wrapper] = ()) -> None:
         """Optimize all models, and wrap the functions that ``further_wrappers`` name. A budget also needs an engine."""
         self._owes_budget_warning = "budget" in options
+        self._changes_update = "update" in options or "exchange" in options
         for_budget = [training_wrapper(), *strategy_wrappers()] if "budget" in options else []
         super().__init__([*for_budget, *further_wrappers], options, is_unedited=True)
         self._models: ScriptModels | None = None
@@ -45,19 +55,38 @@ class ScriptPatch(FrameworkPatch):
         """Before a model's first call, a script may store a custom function's ``apply`` or a weight's address."""
         from wavelet._utils._torch.addresses import ADDRESSES
         from wavelet._utils._torch.functions import APPLY
+        from wavelet._utils._torch.optimizers import add_step_listener, remove_step_listener
 
         self._changes.enter_context(APPLY.applied())
         self._changes.enter_context(ADDRESSES.applied())
+        if self._changes_update:  # the first step may begin earlier too, and call the model in its closure
+            add_step_listener(self._note_step)
+            self._changes.callback(remove_step_listener, self._note_step)
 
     def _optimize_models(self) -> None:
         from wavelet.integrations.launcher.models import ScriptModels  # these import torch
         from wavelet.integrations.launcher.ranks import following_ranks
 
+        before_training = self._update_request.begin_forward if self._changes_update else None
         fast_evaluation = self.options.get("fast_evaluation", True)
         switches = Switches.of(**{name: self.options[name] for name in vars(Switches()) if name in self.options})
-        self._models = ScriptModels(switches, fast_evaluation=fast_evaluation, on_training=self._warn_of_own_loop)
+        self._models = ScriptModels(
+            switches, before_training, fast_evaluation=fast_evaluation, on_training=self._warn_of_own_loop
+        )
         self._changes.enter_context(self._models.optimized())
-        self._changes.enter_context(following_ranks(with_waves=self.options.get("waves", False)))
+        if not self._changes_update:
+            self._changes.enter_context(following_ranks(with_waves=self.options.get("waves", False)))
+
+    @cached_property
+    def _update_request(self) -> UpdateRequest:
+        from wavelet.integrations.updates.request import UpdateRequest
+
+        request = UpdateRequest(self.options.get("update", "synchronous"), self.options.get("exchange"))
+        self._changes.enter_context(request.granted())
+        return request
+
+    def _note_step(self, optimizer: Optimizer, _has_closure: bool) -> None:
+        self._update_request.note_step(optimizer)
 
     def _warn_of_own_loop(self) -> None:
         if self._owes_budget_warning and self.schedule_log is None and ScriptPatch.active() in (None, self):
@@ -74,7 +103,13 @@ class CommandPatch(ScriptPatch):
 
 
 def patch(
-    *, budget: str | int | None = None, fast_evaluation: bool = True, waves: bool = False, **switches: Any
+    *,
+    budget: str | int | None = None,
+    fast_evaluation: bool = True,
+    waves: bool = False,
+    update: str | None = None,
+    exchange: Choice | str | None = None,
+    **switches: Any,
 ) -> ScriptPatch:
     """Optimize every model that the program calls from now on, as ``wavelet run`` does.
 
@@ -86,17 +121,20 @@ def patch(
             the Trainer of transformers or of Lightning.
         fast_evaluation: Whether evaluation and prediction get skipping and the fast kernels too.
         waves: Whether DDP gets exact waves, so that each forward hides half of the all-reduce before it.
+        update: ``"neighbour"`` or ``"delayed"`` applies each gradient one batch late, which hides its whole exchange.
+        exchange: A strategy in the place of DDP's all-reduce, such as ``"DiLoCo(period=30)"``.
         **switches: Those of `wavelet.optimize`, for all models. With ``skip=True``, models on a GPU are optimized too.
 
     Raises:
-        ValueError: The budget makes no sense, or is combined with the waves.
+        ValueError: The budget or the rule makes no sense, or cannot be combined with the other arguments.
         TypeError: A switch is unknown, or is not a boolean.
     """
     command = CommandPatch.active()
     given = command.options if command else {}
-    budget = given.get("budget") if budget is None else budget
-    waves = waves or given.get("waves", False)
-    return ScriptPatch(given | options_for(budget, fast_evaluation=fast_evaluation, waves=waves, **switches))
+    own = {"budget": budget, "waves": waves or None, "update": update, "exchange": exchange}
+    methods: dict[str, Any] = {name: given.get(name) if value is None else value for name, value in own.items()}
+    others = {name: value for name, value in given.items() if name not in METHODS}
+    return ScriptPatch(others | options_for(**methods, fast_evaluation=fast_evaluation, **switches))
 
 
 def load_ipython_extension(_shell: object) -> None:
@@ -112,12 +150,27 @@ def unload_ipython_extension(_shell: object) -> None:
         SUMMARY.report()
 
 
-def options_for(budget: str | int | None, *, fast_evaluation: bool, waves: bool, **switches: Any) -> dict[str, Any]:
+def options_for(
+    *,
+    budget: str | int | None,
+    waves: bool | None,
+    update: str | None,
+    exchange: object,
+    fast_evaluation: bool,
+    **switches: Any,
+) -> dict[str, Any]:
     """Return a patch's options. A mistyped one raises now, and not after the script has loaded."""
     Switches.of(**switches)
     options = {name: value for name, value in switches.items() if value is not None}
     if not fast_evaluation:
         options["fast_evaluation"] = False
+    if update not in (None, *RULES):
+        raise ValueError(f"a script's update can be {', '.join(RULES)}, but not {update!r}")
+    changes = {"update": None if update == "synchronous" else update, "exchange": exchange}
+    if changes := {name: value for name, value in changes.items() if value is not None}:
+        if waves or budget is not None:
+            raise ValueError("the waves and a budget keep DDP's update, which a rule or a strategy changes: choose one")
+        return options | changes
     if budget is None:
         return {**options, "waves": True} if waves else options
     if waves:

@@ -1,0 +1,194 @@
+"""Drives an exchange through the steps of a script's optimizer, and answers its calls."""
+
+import weakref
+from abc import abstractmethod
+from collections.abc import Callable, Hashable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, NamedTuple
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from wavelet.devices.gradients import Gradients, take_gradients
+from wavelet.exchange import Count, Exchange, ExchangeRuntime, Share
+from wavelet.exchange.sync.rows import embeddings_of
+from wavelet.integrations.updates.counts import UpdateCounts
+from wavelet.waves.turns import Turns
+
+
+class Training(NamedTuple):
+    """What one optimizer of a script trains.
+
+    Args:
+        model: All modules that DDP wraps, which are none in a single process.
+        owner: The optimizer, which the script may drop.
+        weights: The optimizer's, in the model's order.
+        exchange: It is connected to the other ranks, and not yet attached.
+        timeout: The seconds for which a rank waits for the others.
+    """
+
+    model: nn.Module
+    owner: weakref.ref[Optimizer]
+    weights: list[nn.Parameter]
+    exchange: Exchange
+    timeout: float
+    counts: UpdateCounts
+
+    @property
+    def optimizer(self) -> Optimizer:
+        """The optimizer, while it lives."""
+        optimizer = self.owner()
+        assert optimizer is not None
+        return optimizer
+
+
+class ExchangedSteps(ExchangeRuntime):
+    """The base class of what stands between a script's gradients and its weights.
+
+    All that a script has accumulated for one step counts as one batch, and all ranks count equally, as under DDP.
+    Nothing is sent during a backward, since the script may yet clip or unscale its gradient.
+
+    Args:
+        sets: The sets of weights that the exchange sees, one for each wave.
+    """
+
+    num_parts = 1
+    updates_per_wave = True
+
+    def __init__(self, training: Training, sets: list[list[nn.Parameter]], num_trajectories: int) -> None:
+        self.training = training
+        self.weights, self.num_trajectories = sets, num_trajectories
+        self.buffers = list(training.model.buffers())
+        self._exchange, self._turns = training.exchange, Turns(training.timeout)
+        self._form = self._form_of(training.weights)
+        self._number = 0  # of the batch that the script is computing
+        self._has_begun = self._is_announced = False
+        everything = list(training.model.parameters())
+        tables = {id(everything[index]) for index in embeddings_of(training.model)}
+        self._embeddings = [index for index, weight in enumerate(training.weights) if id(weight) in tables]
+        self._exchange.attach(self)
+        self._exchange.watch(self._describe, self._turns.fail)
+
+    def suits(self, weights: Sequence[nn.Parameter]) -> bool:
+        """Whether it can go on with the weights that the optimizer has now."""
+        return self._form_of(weights) == self._form
+
+    def begin_batch(self) -> None:
+        """Prepare for a training forward. Only the first after a step has any effect."""
+        if not self._has_begun and self.training.owner() is not None:
+            if self._turns.failure is not None:
+                raise self._turns.failure
+            self._has_begun = True
+            self._prepare_weights()
+            if self._exchange.sends_before_forward:
+                self._announce()
+            self._before_forward()
+
+    def before_step(self) -> None:
+        """Exchange the script's gradients, which are final."""
+        self.begin_batch()
+        self._announce()
+        self._before_forward()  # in the first step, and if the script has skipped one, that is still due
+        self._exchange.after_forward(self._wave, None)
+        self._exchange_gradients()
+        self._end_batch()
+        self.training.counts.num_steps += 1
+
+    @abstractmethod
+    def after_step(self) -> None:
+        """Follow the step of the script's optimizer."""
+
+    def finish(self) -> None:
+        """Leave the newest weights and optimizer state with the script. All ranks must call this.
+
+        Raises:
+            ExchangeError: Another rank has failed.
+        """
+        if self._is_announced:  # by a forward that no step has followed
+            with self._exchange.backward(self._wave):
+                pass
+            self._exchange.finish(self._wave, [None] * len(self.training.weights), Share())
+            self._exchange.updated(self._wave)
+        if not self._exchange.alike:
+            self.buffers[:] = self.training.model.buffers()
+            self._settle()
+
+    @abstractmethod
+    def release(self) -> None:
+        """Give the script its weights as they are, whatever the other ranks do."""
+
+    @property
+    def _wave(self) -> int:
+        return self._number % len(self.weights)
+
+    def _form_of(self, weights: Sequence[nn.Parameter]) -> list[Hashable]:
+        return [(id(weight), weight.shape, weight.dtype, weight.device) for weight in weights]
+
+    @abstractmethod
+    def _prepare_weights(self) -> None:
+        """Give the model the weights for the next batch."""
+
+    @abstractmethod
+    def _begin_update(self, trained: list[bool]) -> Count:
+        """Call the exchange's ``begins``."""
+
+    @abstractmethod
+    def _exchange_gradients(self) -> None:
+        """Take the gradients of the script's weights, and leave there what its own step should apply."""
+
+    @abstractmethod
+    def _settle(self) -> None:
+        """Call the exchange's ``settle``."""
+
+    def _announce(self) -> None:
+        if not self._is_announced:
+            self._is_announced = True
+            count = self._begin_update([weight.requires_grad for weight in self.training.weights])
+            if count.must_be_known:
+                self.wait_until(self._number, lambda: count.known)
+                count.total  # noqa: B018  (it raises if the ranks train different weights)
+
+    def _before_forward(self) -> None:
+        self.buffers[:] = self.training.model.buffers()
+        self._exchange.before_forward(self._wave)
+
+    def _end_batch(self) -> None:
+        self._number += 1
+        self._has_begun = self._is_announced = False
+
+    def _describe(self) -> dict[str, Any]:
+        return {"batches": self._number, "doing": f"after {self._number} steps"}
+
+    # The exchange calls the following methods; `ExchangeRuntime` documents them.
+
+    def round_share(self, wave: int, number: int) -> Share:
+        return Share()
+
+    def take_gradients(self, wave: int, indexes: Sequence[int]) -> Gradients:
+        return take_gradients([self.weights[wave][index] for index in indexes])
+
+    def release_sum(self, wave: int) -> None:
+        """No wave predicts its weights."""
+
+    def unscale_gradients(self, gradients: list[Tensor], wave: int) -> None:
+        """The script's scaler has done that."""
+
+    def inverse_loss_scale(self, wave: int) -> float:
+        return 1.0
+
+    def wave_stream(self, wave: int) -> AbstractContextManager[Any]:
+        return nullcontext()
+
+    def wait_until(self, number: int, ready: Callable[[], bool]) -> None:
+        self._turns.wait(ready, lambda: "this rank waits for the others")
+        if self._turns.failure is not None and not ready():
+            raise self._turns.failure
+
+    def notify_waiters(self) -> None:
+        self._turns.changed()
+
+    def add_gradient_listener(self, wave: int, listener: Callable[[int], None]) -> None:
+        """Nothing is sent during a backward."""
+
+    def embedding_indexes(self) -> Sequence[int]:
+        return self._embeddings

@@ -1,0 +1,53 @@
+"""A strategy under the synchronous rule. The script's optimizer makes each update, so it has the only state."""
+
+from torch import nn
+
+from wavelet._utils._torch.tensors import version_of
+from wavelet.devices.gradients import divide_, give_gradients, take_gradients
+from wavelet.exchange import Count, Share
+from wavelet.integrations.updates.exchanging import ExchangedSteps, Training
+
+
+class SynchronousSteps(ExchangedSteps):
+    """Lets the exchange change the gradients before the script's step, and the weights after it."""
+
+    def __init__(self, training: Training) -> None:
+        self._versions = list(map(version_of, training.weights))
+        super().__init__(training, [training.weights], 1)
+
+    def after_step(self) -> None:
+        self._exchange.updated(0)
+        self._versions = list(map(version_of, self.training.weights))
+
+    def release(self) -> None:
+        """The script has had its weights all along."""
+
+    def newest_wave(self) -> int:
+        return 0
+
+    def _prepare_weights(self) -> None:
+        """Tell the exchange, which may keep copies, of the weights that the script has written since its step."""
+        for index, (weight, version) in enumerate(zip(self.training.weights, self._versions, strict=True)):
+            if version_of(weight) != version:
+                self._exchange.rewritten(index)
+
+    def _begin_update(self, trained: list[bool]) -> Count:
+        return self._exchange.begins(0, self._number, 1, [], self._rate(), trained)
+
+    def _exchange_gradients(self) -> None:
+        weights = self.training.weights
+        with self._exchange.backward(0):
+            pass
+        gradients, divisor = self._exchange.finish(0, take_gradients(weights), Share())
+        if divisor != 1:
+            divide_(gradients, divisor)
+        give_gradients(weights, gradients)
+        if self._exchange.max_step_norm is not None and (rate := self._rate()) > 0:
+            nn.utils.clip_grad_norm_(weights, self._exchange.max_step_norm / rate)
+
+    def _settle(self) -> None:
+        self._prepare_weights()
+        self._exchange.settle()
+
+    def _rate(self) -> float:
+        return max(float(group.get("lr") or 0.0) for group in self.training.optimizer.param_groups)
