@@ -99,6 +99,16 @@ def test_on_two_ranks_all_have_the_same_and_resume_bitwise(tmp_path):
     assert_all_resume(tmp_path, on_ranks)
 
 
+def test_a_budget_without_a_loss_keeps_the_update_and_says_that_it_does_not_hold():
+    wanted = epoch(*prepared(2))
+    accelerator, model, optimizer, *rest = prepared(2)
+    with pytest.warns(UserWarning, match="budget= has no effect"):
+        waves = Waves(accelerator, model, optimizer, budget="1GiB")
+    with waves:
+        assert epoch(accelerator, model, optimizer, *rest) == pytest.approx(wanted, rel=1e-4)
+    assert waves.engine.update == "synchronous"
+
+
 @pytest.mark.parametrize("accumulate", [1, 2])
 def test_clipping_gives_the_norm_of_an_update_before(accumulate):
     # With 40 samples an epoch's last update may have one batch.

@@ -11,6 +11,7 @@ from . import (
     processors,
     products,
     programs,
+    script_updates,
     split_products,
     tape,
     tape_images,
@@ -34,4 +35,5 @@ MUTANTS = [
     *processors.MUTANTS,
     *tape_images.MUTANTS,
     *programs.MUTANTS,
+    *script_updates.MUTANTS,
 ]

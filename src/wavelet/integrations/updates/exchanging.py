@@ -16,7 +16,7 @@ from wavelet.integrations.updates.counts import UpdateCounts
 from wavelet.waves.turns import Turns
 
 
-class Training(NamedTuple):
+class ScriptTraining(NamedTuple):
     """What one optimizer of a script trains.
 
     Args:
@@ -55,7 +55,7 @@ class ExchangedSteps(ExchangeRuntime):
     num_parts = 1
     updates_per_wave = True
 
-    def __init__(self, training: Training, sets: list[list[nn.Parameter]], num_trajectories: int) -> None:
+    def __init__(self, training: ScriptTraining, sets: list[list[nn.Parameter]], num_trajectories: int) -> None:
         self.training = training
         self.weights, self.num_trajectories = sets, num_trajectories
         self.buffers = list(training.model.buffers())

@@ -5,13 +5,13 @@ from torch import nn
 from wavelet._utils._torch.tensors import version_of
 from wavelet.devices.gradients import divide_, give_gradients, take_gradients
 from wavelet.exchange import Count, Share
-from wavelet.integrations.updates.exchanging import ExchangedSteps, Training
+from wavelet.integrations.updates.exchanging import ExchangedSteps, ScriptTraining
 
 
 class SynchronousSteps(ExchangedSteps):
     """Lets the exchange change the gradients before the script's step, and the weights after it."""
 
-    def __init__(self, training: Training) -> None:
+    def __init__(self, training: ScriptTraining) -> None:
         self._versions = list(map(version_of, training.weights))
         super().__init__(training, [training.weights], 1)
 

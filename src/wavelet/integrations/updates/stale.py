@@ -26,7 +26,7 @@ from wavelet.engine.common.validation import AUTO_RESYNC
 from wavelet.engine.optimizers.hyper_parameters import HyperParameters, changed_entries, read_hyper_parameters
 from wavelet.exact_waves.arrival import Arrival
 from wavelet.exchange import Count, Share
-from wavelet.integrations.updates.exchanging import ExchangedSteps, Training
+from wavelet.integrations.updates.exchanging import ExchangedSteps, ScriptTraining
 from wavelet.tape.entry.scopes import leave_alone, on_this_thread
 from wavelet.tape.recording.held import have_same_bits
 from wavelet.waves.update_rules import UpdateSettings
@@ -41,7 +41,7 @@ class StaleSteps(ExchangedSteps):
         update: The name of the rule.
     """
 
-    def __init__(self, training: Training, update: str) -> None:
+    def __init__(self, training: ScriptTraining, update: str) -> None:
         optimizer, weights = training.optimizer, training.weights
         self._trained = [index for index, weight in enumerate(weights) if weight.requires_grad]
         sets = [list(map(_own_copy, weights)) for _ in range(NUM_WAVES)]

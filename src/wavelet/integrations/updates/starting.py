@@ -16,7 +16,7 @@ from wavelet.exchange import Choice, check_exchange, connect
 from wavelet.exchange.factory import choice_with_overlap
 from wavelet.integrations.ddp import with_timeout
 from wavelet.integrations.updates.counts import UpdateCounts
-from wavelet.integrations.updates.exchanging import ExchangedSteps, Training
+from wavelet.integrations.updates.exchanging import ExchangedSteps, ScriptTraining
 from wavelet.integrations.updates.in_step import SynchronousSteps
 from wavelet.integrations.updates.stale import NUM_WAVES, StaleSteps, warn_of_fresh_start
 
@@ -72,7 +72,7 @@ def start(
     connected = connect(choice, weights[0].device, facts, [tensor.data for tensor in (*weights, *tensors)])
     if is_first and _has_stepped(optimizer):
         warn_of_fresh_start(counts.method)
-    training = Training(model, weakref.ref(optimizer), weights, connected, timeout, counts)
+    training = ScriptTraining(model, weakref.ref(optimizer), weights, connected, timeout, counts)
     return StaleSteps(training, update) if is_stale else SynchronousSteps(training)
 
 
