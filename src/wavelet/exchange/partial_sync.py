@@ -50,11 +50,6 @@ class PartialSyncPlan:
         return tuple(max(0.0, seconds - self.iteration_seconds) for seconds in self.sent_seconds)
 
     @property
-    def wait_seconds(self) -> float:
-        """The total wait of a period."""
-        return math.fsum(self.waits)
-
-    @property
     def period(self) -> int:
         """The number of iterations after which the plan repeats."""
         return len(self.assignment)

@@ -115,30 +115,31 @@ class SplitRequest:
         fields = fields_of(rows.batch)
         return finding.sides if self.trims and all(side.width(fields) for side in finding.sides) else ()
 
-    def groups(self, rows: Rows, finding: Finding, padded: Sequence[Side]) -> list[list[int]]:
+    def divide_batch(self, rows: Rows, finding: Finding, padded: Sequence[Side]) -> list[list[int]]:
         """Return the samples of each microbatch. Those of similar length on the ``padded`` sides go together."""
         assert finding.cost is not None
         sides = padded if self.skips else self.trimmed_sides(rows, finding)
-        lengths = sample_lengths(rows, sides).numpy()
         fields = fields_of(rows.batch)
         num_tokens = rows.size * max(1, sum(side.width(fields) or 0 for side in sides))
-        per_token = finding.cost.per_element * max(1, elements_of(rows.batch)) / num_tokens
-        return self.group(lengths, finding.cost._replace(per_element=per_token), finding.min_rows)
+        # The check has estimated the work for each element of the batch, whereas lengths count tokens.
+        work_per_token = finding.cost.per_element * max(1, elements_of(rows.batch)) / num_tokens
+        token_cost = finding.cost._replace(per_element=work_per_token)
+        return self.divide_lengths(sample_lengths(rows, sides).numpy(), token_cost, finding.min_rows)
 
-    def group(self, lengths: cost.Lengths, per_token: Cost, min_rows: int) -> list[list[int]]:
-        """Group samples of these ``lengths``, given the cost of a forward for each token."""
+    def divide_lengths(self, lengths: cost.Lengths, token_cost: Cost, min_rows: int) -> list[list[int]]:
+        """Do the same for samples of these ``lengths``, given the cost of a forward for each token."""
         if self.count or self.arithmetic is None:
             return cost.group(lengths, self.count or self.min_count, min_rows)
-        measured, threads = per_token.computed_in(self.arithmetic), cost.wave_threads()
-        if not cost.is_large(lengths.sum() * measured.per_element, threads):
+        estimate, threads = token_cost.computed_in(self.arithmetic), cost.wave_threads()
+        if not cost.is_large(lengths.sum() * estimate.per_element, threads):
             return cost.group(lengths, self.min_count, min_rows)
-        groups = cost.best_groups(
+        fastest = cost.best_groups(
             lengths,
-            max(2, measured.max_microbatches(int(lengths.sum()), threads)),
+            max(2, estimate.max_microbatches(int(lengths.sum()), threads)),
             min_rows,
-            measured.overhead(threads, skips=self.skips),
-            overlaps=self.overlaps and not measured.is_serial,
+            estimate.overhead(threads, skips=self.skips),
+            overlaps=self.overlaps and not estimate.is_serial,
             padding=cost.SKIPPED if self.skips else 1.0,
         )
         min_count = max(2, self.min_count)  # whoever asks for microbatches wants the memory that they save
-        return groups if len(groups) >= min_count else cost.group(lengths, min_count, min_rows)
+        return fastest if len(fastest) >= min_count else cost.group(lengths, min_count, min_rows)

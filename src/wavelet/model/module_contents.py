@@ -12,13 +12,13 @@ import operator
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator
 from itertools import chain
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from wavelet._utils._torch.modules import buffer_table, parameter_table
-from wavelet.model.buffers_and_attributes import OF_EVERY_MODULE, is_simple
+from wavelet.model.buffers_and_attributes import OF_EVERY_MODULE
 
 CONTAINERS = frozenset({dict, OrderedDict, defaultdict, list, set, deque})
 _MAX_OPENED_ITEMS = 64
@@ -40,14 +40,10 @@ class Change(NamedTuple):
 
     Args:
         name: The path of the changed attribute, followed by the key if an item of a dict has changed.
-        place: The name of the user's attribute or container with the change; empty for torch's own, and for a set.
-        new: The new value, or the added items.
     """
 
     name: str
     is_buffer: bool
-    place: str = ""
-    new: Any = None
 
 
 class Container(NamedTuple):
@@ -56,7 +52,6 @@ class Container(NamedTuple):
     name: str
     live: Any
     copy: Any
-    holds: Literal["attributes", "members", "data"] = "data"
 
 
 class ModuleContents:
@@ -66,7 +61,6 @@ class ModuleContents:
         attributes: A copy of each module's ``__dict__``.
         filled: The containers that are not empty.
         parameters, buffers, other_tensors: The modules' tensors, as pairs of name and tensor.
-        holders: For each class of value that these copies do not look into, the modules that hold an instance.
     """
 
     def __init__(self, modules: Iterable[tuple[str, nn.Module]]) -> None:
@@ -78,7 +72,6 @@ class ModuleContents:
         self.parameters: list[tuple[str, Tensor]] = []
         self.buffers: list[tuple[str, Tensor]] = []
         self.other_tensors: list[tuple[str, Tensor]] = []
-        self.holders: dict[type, list[tuple[str, nn.Module]]] = {}
         self._empty: list[Any] = []  # most containers are empty hook tables, which need no copy
         for path, module in self.modules:
             self._capture(path, module)
@@ -97,7 +90,7 @@ class ModuleContents:
             and list(map(type, self._instances)) == self._classes
             and self._have_dicts_same_values()
             and all(map(operator.is_, chain.from_iterable(self._dicts), self._keys))
-            and all(has_same_items(live, copy) for _, live, copy, _ in self._sequences)
+            and all(has_same_items(live, copy) for _, live, copy in self._sequences)
         )
 
     def changes(self) -> Iterator[Change]:
@@ -110,10 +103,7 @@ class ModuleContents:
             for path, module in self.modules:
                 for name, value in vars(module).items():
                     if id(value) in grown:
-                        is_data = name not in OF_EVERY_MODULE and not isinstance(value, set)
-                        place = f"{path}.{name}" if is_data else ""
-                        items = list(value.values() if isinstance(value, dict) else value)
-                        yield Change(f"{path}.{name}", is_buffer=False, place=place, new=items)
+                        yield Change(f"{path}.{name}", is_buffer=False)
 
     def replaced_buffers(self) -> Iterator[Change]:
         """Yield the `changes` that concern buffers."""
@@ -127,7 +117,7 @@ class ModuleContents:
                 module.__class__ = kind
         for container in self._empty:
             container.clear()
-        for _, live, copy, _ in self.filled:
+        for _, live, copy in self.filled:
             live.clear()
             if isinstance(live, (dict, set)):
                 live.update(copy)
@@ -137,44 +127,28 @@ class ModuleContents:
     def _capture(self, path: str, module: nn.Module) -> None:
         attributes = vars(module).copy()
         self.attributes.append(attributes)
-        self.filled.append(Container(path, vars(module), attributes, "attributes"))
+        self.filled.append(Container(path, vars(module), attributes))
         for name, value in attributes.items():
-            if type(value) in CONTAINERS:
-                if value:
-                    is_data = name not in OF_EVERY_MODULE
-                    self.filled.append(
-                        Container(f"{path}.{name}", value, value.copy(), "data" if is_data else "members")
-                    )
-                    if is_data:
-                        for kind in self._capture_items(f"{path}.{name}", value):
-                            self.holders.setdefault(kind, []).append((path, module))
-                else:
-                    self._empty.append(value)
-            elif type(value) is Tensor:
+            if type(value) is Tensor:
                 self.other_tensors.append((f"{path}.{name}", value))
-            elif name not in OF_EVERY_MODULE and not is_simple(value):
-                self.holders.setdefault(type(value), []).append((path, module))
+            elif type(value) in CONTAINERS and not value:
+                self._empty.append(value)
+            elif type(value) in CONTAINERS:
+                self.filled.append(Container(f"{path}.{name}", value, value.copy()))
+                if name not in OF_EVERY_MODULE and len(value) <= _MAX_OPENED_ITEMS:
+                    self._capture_items(f"{path}.{name}", value)
         for found, table in ((self.parameters, parameter_table(module)), (self.buffers, buffer_table(module))):
             for name, tensor in table.items():
                 if tensor is not None:
                     found.append((f"{path}.{name}", tensor))
 
-    def _capture_items(self, name: str, container: Any) -> set[type]:
-        """Capture the containers and tensors in a container, and return the classes of the values left unopened."""
-        if len(container) > _MAX_OPENED_ITEMS:
-            return {type(container)}
-        unopened = set()
+    def _capture_items(self, name: str, container: Any) -> None:
+        """Capture the containers and the tensors in one of the user's containers."""
         for key, item in container.items() if isinstance(container, dict) else enumerate(container):
             if type(item) in CONTAINERS and len(item) <= _MAX_NESTED_ITEMS:
                 self.filled.append(Container(f"{name}.{key}", item, item.copy()))
-                inner = item.values() if isinstance(item, dict) else item
-                if len(item) > _MAX_OPENED_ITEMS or not all(map(is_simple, inner)):
-                    unopened.add(type(item))
             elif type(item) is Tensor:
                 self.other_tensors.append((f"{name}.{key}", item))
-            elif not is_simple(item):
-                unopened.add(type(item))
-        return unopened
 
     def _have_dicts_same_values(self) -> bool:
         values = chain.from_iterable(map(dict.values, self._dicts))
@@ -182,34 +156,19 @@ class ModuleContents:
 
 
 def _changes_in(container: Container) -> Iterator[Change]:
-    name, live, copy, holds = container
+    name, live, copy = container
     if isinstance(live, dict):
         if are_identical(live.values(), copy.values()):
             return
         for key in {**copy, **live}:
             if not is_same(live.get(key), copy.get(key)):
                 full_name = f"{name}.{key}".replace("_buffers.", "")
-                yield Change(full_name, name.endswith("_buffers"), _place_of(container, key), live.get(key))
+                yield Change(full_name, name.endswith("_buffers"))
     elif isinstance(live, set):
         if live != copy:
             yield Change(name, is_buffer=False)
     elif len(live) != len(copy) or not all(map(is_same, live, copy)):
-        yield Change(name, is_buffer=False, place=name if holds == "data" else "", new=_added(list(live), list(copy)))
-
-
-def _place_of(table: Container, key: Any) -> str:
-    """Return `Change.place` for an item. It omits the key in a user's dict, since each step may have a new key."""
-    if table.holds == "attributes" and key not in OF_EVERY_MODULE:
-        return f"{table.name}.{key}"
-    return table.name if table.holds == "data" else ""
-
-
-def _added(now: list[Any], before: list[Any]) -> list[Any]:
-    """Return the items that were appended, or else all that were not there before."""
-    if are_identical(now[: len(before)], before):
-        return now[len(before) :]
-    old_ids = set(map(id, before))
-    return [item for item in now if id(item) not in old_ids]
+        yield Change(name, is_buffer=False)
 
 
 def is_same(now: Any, before: Any) -> bool:

@@ -53,10 +53,6 @@ class ModuleTree:
             self._contents = ModuleContents(self.named_modules)
         return self._contents
 
-    def holders(self) -> dict[type, list[tuple[str, nn.Module]]]:
-        """Return the ``holders`` of the last `contents`, without looking for changes."""
-        return (self._contents or self.contents()).holders
-
     def of_kind(self, kind: Any) -> list[Any]:
         """Return the modules that are instances of a class, or of one in a tuple."""
         if kind not in self._by_kind:

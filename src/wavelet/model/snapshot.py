@@ -50,11 +50,6 @@ class _CapturedTensor(NamedTuple):
     values: Tensor | None
     is_buffer: bool
 
-    @property
-    def is_small_attribute(self) -> bool:
-        """Whether it is neither a buffer nor a parameter, and a write to it can be undone."""
-        return self.values is not None and not self.is_buffer
-
     def has_changed(self, *, by_value: bool) -> bool:
         if version_of(self.tensor) != self.version:
             return True
@@ -271,8 +266,7 @@ class Snapshot:
 def _changed(tensors: Iterable[_CapturedTensor], *, by_value: bool, waits: bool) -> Iterator[Change]:
     for captured in tensors:
         if captured.has_changed(by_value=by_value and (waits or not captured.alias.is_cuda)):
-            place = captured.name if captured.is_small_attribute else ""
-            yield Change(captured.name, captured.is_buffer, place, captured.tensor)
+            yield Change(captured.name, captured.is_buffer)
 
 
 def _has_counted(earlier: Any, value: Any) -> bool:

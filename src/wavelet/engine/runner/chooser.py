@@ -199,7 +199,7 @@ class Chooser:
     def _allowed(self, context: BatchContext, request: SplitRequest, rows: Rows, finding: Finding) -> Split:
         if finding.refusal:
             return Split.whole(context.batch, finding.refusal)
-        groups = request.groups(rows, finding, context.sides)
+        groups = request.divide_batch(rows, finding, context.sides)
         if len(groups) > 1:
             return Split.checked(rows, groups, finding, request)
         has_too_few = rows.size < 2 * finding.min_rows

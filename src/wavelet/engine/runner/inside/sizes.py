@@ -66,7 +66,9 @@ class Sizes:
     def _preferred_groups(self, request: SplitRequest, waves: int) -> list[list[int]]:
         """Group the samples as if memory were free. The longest come first, among the groups and in each."""
         lengths = self.forwards.call.lengths.numpy()
-        groups = replace(request, overlaps=waves > 1, min_count=1).group(lengths, self.forwards.finding.cost, 1)
+        groups = replace(request, overlaps=waves > 1, min_count=1).divide_lengths(
+            lengths, self.forwards.finding.cost, 1
+        )
         groups = [sorted(group, key=lambda row: -lengths[row].sum()) for group in groups]
         return sorted(groups, key=lambda group: -lengths[group[0]].sum())
 
