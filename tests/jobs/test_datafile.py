@@ -54,6 +54,21 @@ def test_quotes_and_line_breaks(read):
     assert read('text,label\r\n"two\r\nlines",a\r\n').texts == ["two\nlines"]
 
 
+def test_only_the_spaces_after_a_closing_quote_are_dropped(read):
+    content = 'label,text\na,"He said ""no""  \nand left."  \nb,"  \nso"\nb,"""yes""" \n'
+    assert read(content).texts == ['He said "no"  \nand left.', "so", '"yes"']
+    with pytest.raises(ValueError, match="line 7 has a misplaced quote"):
+        read(content + 'a,"one" two" \n')
+
+
+def test_a_job_that_a_program_builds_holds_out_all_copies_of_a_text_or_none(tmp_path):
+    rows = [f"note {number},{'ab'[number % 2]}" for number in range(60)]
+    (path := tmp_path / "notes.csv").write_text("\n".join(["text,label", *rows * 3]))
+    data = FineTuning(data=path).read_data()
+    held_out, training = ({data.examples.texts[index] for index in part} for part in data.split())
+    assert (len(held_out), held_out & training) == (6, set())
+
+
 def test_choosing_columns(read):
     assert texts_and_labels(read("one, two\n\nthree\n", "txt")) == (["one, two", "three"], None)
     assert texts_and_labels(read(CLEAN, task="lm")) == (TEXTS, None)

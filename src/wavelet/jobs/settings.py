@@ -43,10 +43,8 @@ class DataRules(NamedTuple):
     scales_inner_heads: bool = False
 
 
-RELEASED_RULES = DataRules()
-"""The rules of a job that a program builds, whose own checkpoints and predictions may depend on them."""
 NEW_RUN_RULES = DataRules(groups_copies=True, scales_targets=True, scales_inner_heads=True)
-"""The rules with which ``wavelet train`` starts a run."""
+"""The rules with which a run starts."""
 
 
 @dataclass(frozen=True)
@@ -55,7 +53,7 @@ class TrainingData:
 
     examples: Examples
     validation: Examples | None
-    rules: DataRules = RELEASED_RULES
+    rules: DataRules = NEW_RUN_RULES
 
     def split(self, usable: Collection[int] | None = None) -> tuple[list[int], list[int]]:
         """Return the indexes of the held-out examples and of the training examples.

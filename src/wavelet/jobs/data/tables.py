@@ -374,26 +374,32 @@ def _stripped(cell: str) -> str:
 
 
 def _rows(lines: Sequence[str], start: int, delimiter: str) -> Iterator[tuple[int, list[str]]]:
-    body = lines[start:]
+    body = list(lines[start:])
     tabs = body[0].count("\t")
     if delimiter == "\t" and tabs and all(line.count("\t") == tabs for line in body if line.strip()):
         # Many TSV files use no quoting, so a quote that opens a text must not swallow the following lines.
         for number, line in enumerate(body, start + 1):
             yield number, _cells(line, delimiter)
         return
-    trimmed = (re.sub(r'" +$', '"', line) for line in body)
     padded_quote = re.compile(rf'(^|{re.escape(delimiter)}) +"')  # Without such padding, an id keeps its spaces.
     is_padded = _is_spaced(body[0], delimiter) or any(padded_quote.search(line) for line in body if ' "' in line)
-    reader = csv.reader(trimmed, delimiter=delimiter, skipinitialspace=is_padded, strict=True)
-    number = start + 1
-    try:
-        for cells in reader:
-            yield number, cells
-            number = start + reader.line_num + 1
-    except csv.Error as error:
-        raise ValueError(
-            f"line {number} has a misplaced quote ({error}): quote the whole field, and double the quotes inside it"
-        ) from error
+    position = 0
+    while position < len(body):
+        first, following = position, map(body.__getitem__, range(position, len(body)))
+        reader = csv.reader(following, delimiter=delimiter, skipinitialspace=is_padded, strict=True)
+        try:
+            for cells in reader:
+                yield start + position + 1, cells
+                position = first + reader.line_num
+        except csv.Error as error:
+            # Only the reader knows that this quote closes its cell. After any other, the spaces belong to the text.
+            last = first + reader.line_num - 1
+            body[last], num_trimmed = re.subn(r'" +$', '"', body[last])
+            if not num_trimmed:
+                raise ValueError(
+                    f"line {start + position + 1} has a misplaced quote ({error}): quote the whole field, and double "
+                    "the quotes inside it"
+                ) from error
 
 
 def _unquote(cell: str) -> str:

@@ -3,14 +3,13 @@
 import functools
 import inspect
 from collections.abc import Callable, Collection
-from dataclasses import replace
 from typing import Annotated, Any
 
 import typer
 
 from wavelet.jobs.catalogue import is_model
 from wavelet.jobs.overwriting import check_outputs_of_job
-from wavelet.jobs.settings import NEW_RUN_RULES, FineTuning, TrainingData
+from wavelet.jobs.settings import FineTuning, TrainingData
 from wavelet.tools.cli.options import FINE_TUNING, CommandError, refusing
 from wavelet.tools.report.progress import tell
 
@@ -136,7 +135,7 @@ def read_and_show_data(job: str) -> TrainingData | None:
     if settings is None or not is_model(job, settings):
         return None
     with refusing(ValueError):
-        data = replace(settings.read_data(job), rules=NEW_RUN_RULES)
+        data = settings.read_data(job)
     tell("\n".join(data.summary()))
     return data
 
