@@ -232,9 +232,9 @@ def compare_many(program):
             wanted = [plain.add_gradient(step, weight, divisor) for step, weight in zip(steps, weights, strict=True)]
             plain.update_if_due(steps[-1])
             if is_step:
-                found = engine.step_many(map(program.batch_at, steps))
+                found = engine.step_many(list(map(program.batch_at, steps)))
             else:
-                found = engine.backward_many(map(program.batch_at, steps))
+                found = engine.backward_many(list(map(program.batch_at, steps)))
                 ours.update_if_due(steps[-1])
 
             where = f"steps {steps} of {program}: {engine.schedule}"

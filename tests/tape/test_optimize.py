@@ -169,6 +169,34 @@ def test_generation_gives_torchs_tokens():
     assert_same(program, llama, replays=False)
 
 
+def test_sampling_in_training_mode_is_left_to_torch():
+    model = wavelet.optimize(llama().train())
+    model.generate(IDS.flip(1), attention_mask=MASK.flip(1), max_new_tokens=3, min_new_tokens=3)
+    (cause,) = wavelet.savings(model).unoptimized
+    assert (wavelet.savings(model).forwards, "generation" in cause) == (0, True)
+
+
+def test_a_loss_module_that_takes_texts_leaves_the_decision_to_its_model(monkeypatch):
+    class Tokenizing(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.encoder = Encoder()
+
+        def forward(self, texts, labels):
+            return of_real(run(self.encoder)) * labels.sum()
+
+    monkeypatch.setattr(cost, "MIN_WORK", 2000)  # so that the tokens are enough, and the labels are not
+    assert_same(lambda loss: gradients(loss, loss([["a question"], ["an answer"]], torch.ones(1))), Tokenizing)
+
+
+def test_offloaded_activations_are_not_called_checkpointed():
+    model = wavelet.optimize(Encoder())
+    with torch.autograd.graph.save_on_cpu():
+        run(model)
+    (cause,) = wavelet.savings(model).unskipped
+    assert "offloading" in cause
+
+
 @pytest.mark.parametrize("place", ["call", "configuration"])
 def test_attention_weights_that_are_asked_for_have_their_gradient(place):
     def program(model):

@@ -3,6 +3,7 @@
 import pytest
 import torch
 from torch.nn import functional as F
+from torch.nn.utils.rnn import pack_padded_sequence
 
 from .models import IDS, LABELS, LENGTHS, MASK, REAL, WORDS, assert_same, gradients, run
 
@@ -44,12 +45,16 @@ LOSSES = {
     "chunks of tokens": lambda logits: in_chunks(logits.flatten(0, 1).chunk(3), LABELS.flatten().chunk(3)),
     "chunks of positions": lambda logits: in_chunks(logits.mT.split(4, 2), LABELS.split(4, 1)),
     "entropy": lambda logits: torch.distributions.Categorical(logits=logits, validate_args=False).entropy() * MASK,
+    "fused by torch": lambda hidden: F.linear_cross_entropy(hidden.flatten(0, 1), torch.eye(WORDS), LABELS.flatten()),
+    "packed sequences": lambda hidden: pack_padded_sequence(hidden, LENGTHS, True, enforce_sorted=False).data,
+    "deviation": lambda logits: logits.var(-1)[:, 0],
     "where": lambda logits: torch.where(REAL, logits.logsumexp(-1), 0.0),
     "accuracy": lambda logits: logits[:, 0] + ((logits.argmax(-1) == IDS) & REAL).sum().item(),
     "selected accuracy": lambda logits: logits[:, 0] + (logits.topk(3).indices == IDS[..., None])[REAL].float().mean(),
 }
 
 
+@pytest.mark.filterwarnings("error:.*degrees of freedom")
 @pytest.mark.parametrize("read", [*POOLINGS.values(), *LOSSES.values()], ids=[*POOLINGS, *LOSSES])
 def test_it_needs_no_replay(read):
     def program(model):

@@ -110,6 +110,13 @@ def test_the_extension_in_ipython(tmp_path):
     assert done.stderr.count("Optimized forwards: 4\n  Linear layers") == 1
 
 
+def test_an_installed_command_is_run_like_a_script(tmp_path):
+    (command := tmp_path / "train-it").write_text(f"#!{sys.executable}\nimport sys\nprint(sys.argv[1:])")
+    command.chmod(0o755)
+    done = python("-m", "wavelet", "run", "train-it", "--epochs", 3, PATH=f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
+    assert (done.stdout, "Wavelet" in done.stderr) == ("['--epochs', '3']\n", True)
+
+
 PROFILING = """
 import torch
 

@@ -834,6 +834,20 @@ def ctc_loss(draw, operator):
     return arguments.never_spoiling("targets")
 
 
+@generates("pack_padded_sequence")
+def pack_padded_sequence(draw, operator):
+    lengths = draw.is_real["T"].sum(1).clamp(min=1).cummin(0).values  # torch wants the longest first
+    letters = draw.choice("BTD", "TBD", "BT")
+    return Arguments(input=draw.lazy(letters), lengths=lengths, batch_first=letters[0] == "B").never_spoiling("lengths")
+
+
+@generates("linear_cross_entropy")
+def linear_cross_entropy(draw, operator):
+    labels = draw.values(draw.shape("N"), torch.long, (0, draw.sizes["E"])).where(draw.mask("N"), -100)
+    options = {"reduction": draw.choice("sum", "none"), **draw.some(linear_bias=draw.weight("E"))}
+    return Arguments(options, input=draw.lazy("ND"), linear_weight=draw.weight("ED"), target=labels)
+
+
 def _logits_of_large_layer(draw):
     bias = draw.weight((MIN_CLASSES,)) if draw.chance(0.5) else None
     hidden, weight = draw.lazy("BTD", forms=PACKED), draw.weight((MIN_CLASSES, "D"))

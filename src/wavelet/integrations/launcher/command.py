@@ -9,6 +9,7 @@ from wavelet.integrations.launcher.patch import METHODS, RULES, CommandPatch, op
 from wavelet.integrations.launcher.script import (
     forget_wavelet,
     hide_launcher_in_traceback,
+    installed_command,
     module_named_like_wavelet,
     run_module,
     run_script,
@@ -35,9 +36,11 @@ def launch(arguments: Sequence[str]) -> None:
     if not words:
         parser.error("name a script, or a module after -m")
     target, *scripts_arguments = words
+    if not given.is_module and not Path(target).exists() and (command := installed_command(target)):
+        target = command
     if not given.is_module and not Path(target).exists():
         hint = ". Write wavelet run in place of python, and not before it" if target.startswith("python") else ""
-        parser.error(f"there is no file {target!r}{hint}")
+        parser.error(f"there is no file {target!r}, and no such command that is written in Python{hint}")
     try:
         switches = {name: value for name in vars(Switches()) if (value := getattr(given, name)) is not None}
         methods = {name: getattr(given, name) for name in METHODS}
@@ -72,7 +75,7 @@ def launch(arguments: Sequence[str]) -> None:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         "wavelet run",
-        usage="wavelet run [OPTIONS] (SCRIPT | -m MODULE) [ARGS ...]",
+        usage="wavelet run [OPTIONS] (SCRIPT | COMMAND | -m MODULE) [ARGS ...]",
         description="Run any training script with Wavelet, without an edit.",
         epilog="On several ranks: torchrun --nproc-per-node 2 -m wavelet run --waves train.py",
         allow_abbrev=False,

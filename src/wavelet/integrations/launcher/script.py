@@ -7,7 +7,9 @@ may still pickle its classes.
 import builtins
 import pkgutil
 import runpy
+import shutil
 import sys
+import zipfile
 from collections.abc import Sequence
 from importlib.machinery import PathFinder, SourceFileLoader, SourcelessFileLoader
 from pathlib import Path
@@ -15,6 +17,8 @@ from types import ModuleType, TracebackType
 from typing import Any
 
 _PACKAGE = "wavelet"
+_MAX_SHEBANG = 256
+"""The bytes of a script's first line that Linux reads."""
 _run_module_as_main = vars(runpy)["_run_module_as_main"]
 """What the interpreter itself calls for ``-m``. Unlike ``run_module``, it runs in the existing ``__main__``."""
 
@@ -43,6 +47,16 @@ def run_script(script: str, arguments: Sequence[str]) -> None:
     code = loader.get_code("__main__") if is_compiled else compile(path.read_bytes(), path, "exec", dont_inherit=True)
     assert code is not None
     exec(code, namespace)
+
+
+def installed_command(name: str) -> str | None:
+    """Return the file of a command on the ``PATH``, if Python can run it. On Windows, pip makes that an archive."""
+    path = shutil.which(name)
+    if path is None or zipfile.is_zipfile(path):
+        return path
+    with Path(path).open("rb") as file:
+        first_line = file.readline(_MAX_SHEBANG)
+    return path if first_line.startswith(b"#!") and b"python" in first_line else None
 
 
 def module_named_like_wavelet(target: str, *, is_module: bool) -> Path | None:

@@ -2,7 +2,7 @@
 
 import copy
 import gc
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import lru_cache, partial
 from typing import Any
@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from wavelet._utils._torch.ambient import dynamo_callback, has_usual_dispatch, never_compiled, num_function_modes
-from wavelet._utils._torch.interception import saved_tensor_hooks
+from wavelet._utils._torch.interception import has_users_saved_tensor_hooks, saved_tensor_hooks
 from wavelet._utils._torch.modules import child_table, forward_hooks_of, has_any_hooks, is_cache, parameter_table
 from wavelet._utils._torch.replacements import replaced_operator
 from wavelet.batch import cost
@@ -61,6 +61,7 @@ _OBSERVED = "a mode, a transform or a tracer watches the operators"
 _GENERATES = "generation has many small forwards, which would lose time"
 _TURNED_OFF = "skipping is turned off"
 _CHECKPOINTED = "the model is checkpointed as a whole"
+_OFFLOADED = "hooks for saved tensors surround the model, as for offloading its activations"
 _SHOWS_ALL_TOKENS = "the model gets a cache or returns its attention weights"
 _SHARED = "several threads call the model"
 _PAUSED = "replays have paused the skipping"
@@ -99,14 +100,17 @@ def _call_outermost(original: _Call, module: Any, claim: Claim, args: Any, kwarg
     if shows_all_tokens:  # or each generated token would unpack an encoder's output again
         unwrapped(tuple(tensors), {}, "a forward with a cache or with output_attentions")
     large = [tensor for tensor in tensors if _is_large(module, model, tensor)]
+    if not large and not claim.obstacle and _holds_texts((*args, *kwargs.values())):  # which it may yet tokenize
+        return original(module, *args, **kwargs)
     is_on_gpu = bool(large) and all(tensor.is_cuda for tensor in large)
     is_passive = is_on_gpu and not _gains_from_rules_on_gpu(model, large)
     obstacle = claim.obstacle or _obstacle(module, model, large, has_cache=has_cache)
     if obstacle := obstacle or (against_programs(model, module) if is_passive else ""):
         savings.unoptimized[obstacle] += 1
+        may_be_repeated = obstacle == _OBSERVED or (obstacle == _GENERATES and module.training)
         here.is_idle = True
         try:
-            with noting_torchs_masks(model) if obstacle == _OBSERVED else nullcontext():
+            with noting_torchs_masks(model) if may_be_repeated else nullcontext():
                 return original(module, *args, **kwargs)
         finally:
             here.is_idle = False
@@ -130,6 +134,12 @@ def _call_outermost(original: _Call, module: Any, claim: Claim, args: Any, kwarg
             savings.unskipped[against_packing or (_PAUSED if forward.paused else _NO_PADDING)] += 1
 
 
+def _holds_texts(arguments: Sequence[Any]) -> bool:
+    """Whether an argument is a list of strings, or a list of such lists."""
+    lists = [argument for argument in arguments if type(argument) in (list, tuple) and argument]
+    return any(isinstance(first, str) or _holds_texts([first]) for first, *_ in lists)
+
+
 def _returns_attention_weights(module: nn.Module, kwargs: Any) -> bool:
     """Transformers takes that wish from the call, or else from the model's configuration."""
     wish = kwargs.get("output_attentions")
@@ -144,7 +154,7 @@ def _obstacle(module: nn.Module, model: ModelState, large: list[Tensor], *, has_
         return _TOO_SMALL
     if not model.switches.skip and not any(tensor.is_cpu for tensor in large):  # the kernels are for the CPU
         return _NOT_ASKED if model.switches.skip is None and large[0].is_cuda else _NOT_ON_CPU
-    if has_cache and not module.training:
+    if has_cache and not (module.training and torch.is_grad_enabled()):
         return _GENERATES
     if name := replaced_operator():
         return f"the program has replaced {name}"
@@ -163,6 +173,8 @@ def _against_packing(model: ModelState, *, shows_all_tokens: bool) -> str:
         return _TURNED_OFF
     if model.note_caller():  # a weight that a tape shares moves when it is written, perhaps while a thread reads it
         return _SHARED
+    if has_users_saved_tensor_hooks():
+        return _OFFLOADED
     if saved_tensor_hooks() is not None or here.block is not None:  # a recomputation would not get the same hints
         return _CHECKPOINTED
     return _SHOWS_ALL_TOKENS if shows_all_tokens else ""

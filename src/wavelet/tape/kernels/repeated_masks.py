@@ -41,14 +41,14 @@ class _RecentMasks:
     """The latest masks of the process's optimized models, by their seeds.
 
     Attributes:
-        num_observed_calls: How many calls of such models are running under a mode or a transform.
+        num_calls_by_torch: How many calls of such models are running, which torch runs alone.
     """
 
     def __init__(self) -> None:
         self._by_seed: OrderedDict[int, _Drawn] = OrderedDict()
         self._step = 0
         self._last_step_of_torchs = -math.inf
-        self.num_observed_calls = 0
+        self.num_calls_by_torch = 0
 
     def install(self, stack: ExitStack) -> None:
         stack.callback(self._by_seed.clear)
@@ -82,7 +82,7 @@ class _RecentMasks:
                 return None
             draw_seed()  # so that the next mask is found too
             return drawn.kept().reshape(shape)
-        if self.num_observed_calls:
+        if self.num_calls_by_torch:
             self.add(seed, 1 - probability, shape, None)
             self._last_step_of_torchs = self._step
         return None
@@ -104,13 +104,13 @@ def has_fast_masks(forward: ForwardPass) -> bool:
 
 @contextmanager
 def noting_torchs_masks(model: ModelState) -> Iterator[None]:
-    """Remember the random states from which torch draws masks, while a mode or a transform watches the model."""
+    """Remember the random states from which torch draws masks, in a call that an optimized forward may repeat."""
     _keep_patched(model)
-    _RECENT.num_observed_calls += 1
+    _RECENT.num_calls_by_torch += 1
     try:
         yield
     finally:
-        _RECENT.num_observed_calls -= 1
+        _RECENT.num_calls_by_torch -= 1
 
 
 def draw_mask(forward: ForwardPass, rate: float, shape: Sequence[int]) -> Mask:

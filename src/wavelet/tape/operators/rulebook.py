@@ -81,5 +81,7 @@ def _body_of(function: Any) -> Any:
     return body
 
 
-COMPOSITES = {function: _body_of(function) for function in (F.multi_head_attention_forward, F.normalize)}
+COMPOSITES = {
+    function: _body_of(function) for function in (F.multi_head_attention_forward, F.normalize, F.linear_cross_entropy)
+}
 """Python functions that need no rule of their own, since the operators in their bodies have rules and kernels."""

@@ -128,9 +128,25 @@ def ctc_loss(call: OperatorCall, log_probs: LazyTensor, targets: Any, lengths: A
     """The loss of speech recognition reads each sample's frames only up to its length."""
     if type(log_probs) is not LazyTensor or len(call.lazies) > 1 or log_probs.dim() != 3:
         return None
-    part = log_probs.part.marked()
-    device = part.values.device
-    is_read = torch.arange(len(log_probs), device=device)[:, None] < torch.as_tensor(lengths, device=device)
-    if part.unknown is not None and bool((part.unknown & is_read[..., None]).any()):
+    values = _known_up_to(log_probs, lengths, batch_first=False)
+    return None if values is None else call.func(values, targets, lengths, *args, **options)
+
+
+@rule("_pack_padded_sequence")
+def pack_padded_sequence(call: OperatorCall, input: LazyTensor, lengths: Tensor, batch_first: bool) -> Any:
+    """So does a recurrent layer whose input is packed."""
+    if type(input) is not LazyTensor or len(call.lazies) > 1:
         return None
-    return call.func(part.values, targets, lengths, *args, **options)
+    values = _known_up_to(input, lengths, batch_first=batch_first)
+    return None if values is None else call.func(values, lengths, batch_first)
+
+
+def _known_up_to(sequences: LazyTensor, lengths: Any, *, batch_first: bool) -> Tensor | None:
+    """Return the values of some sequences, if each is known up to its length."""
+    part = sequences.part.marked()
+    if part.unknown is None:
+        return part.values
+    unknown, device = part.unknown if batch_first else part.unknown.transpose(0, 1), part.values.device
+    positions = torch.arange(sequences.size(1 if batch_first else 0), device=device)
+    is_read = positions < torch.as_tensor(lengths, device=device)[:, None]
+    return None if bool((unknown.reshape(*unknown.shape[:2], -1).any(2) & is_read).any()) else part.values

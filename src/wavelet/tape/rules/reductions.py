@@ -38,8 +38,13 @@ def reduce(call: OperatorCall, input: LazyTensor, dim: Any, keepdim: bool = Fals
 
 @rule("var std")
 def deviation(call: OperatorCall, input: LazyTensor, dim: Any, *, keepdim: bool = False, **options: Any) -> Any:
-    """As `reduce`, with other parameters."""
-    return reduce(call, input, dim, keepdim, **options)
+    """As `reduce`. Without rows, only the result's form is wanted, and the operator would warn."""
+    func = call.func
+
+    def along(values: Tensor, dim: Any) -> Tensor:
+        return func(values, dim, keepdim=keepdim, **options) if len(values) else values.real.mean(dim, keepdim)
+
+    return _along(call, input, dim, along, keeps=keepdim)
 
 
 @rule("norm", torch.linalg.norm, torch.linalg.vector_norm)

@@ -15,7 +15,7 @@ PASSES_ARGUMENTS_ON = {
 
 
 def run(context: typer.Context) -> int:
-    """Run a script that uses the Trainer or Lightning with Wavelet, without any edit."""
+    """Run any training script with Wavelet, without any edit."""
     sys.stdout.flush()
     # Only callers from Python get here. A subprocess keeps the script from taking over their process.
     return subprocess.call([sys.executable, "-m", "wavelet", "run", *context.args])
