@@ -2,11 +2,8 @@
 
 import ctypes
 import mmap
-import os
-import re
 import sys
 from collections import Counter
-from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
@@ -16,14 +13,11 @@ from torch import Tensor, nn
 
 from wavelet._utils._torch.addresses import has_known_address
 from wavelet._utils._torch.copy_on_write import address_of, num_other_users
+from wavelet._utils._torch.foreign_memory import privately_mapped_checkpoints
 
 _PAGE_MAP = Path("/proc/self/pagemap")
 _ENTRY, _IS_FILE_PAGE = numpy.dtype(numpy.uint64), 1 << 61
 """The format of that file, which has an entry for each page. A write to a private mapping clears that bit."""
-_CHECKPOINT_START = re.compile(rb"PK\x03\x04|.{4}\0{4}\{", re.DOTALL)
-"""How the files of ``torch.save`` and of safetensors begin. A NumPy array may own the mapping of any other file."""
-_START_BYTES = 9
-"""The most that this pattern reads."""
 
 
 def move_out_of_mapped_files(model: nn.Module) -> None:
@@ -45,7 +39,7 @@ def move_out_of_mapped_files(model: nn.Module) -> None:
     layers = (module for module in model.modules() if not isinstance(module, nn.Embedding))
     operands = {id(weight) for layer in layers for weight in layer.parameters(recurse=False)}
     num_at_address = Counter(map(address_of, foreign))
-    spans = _privately_mapped_checkpoints(num_at_address)
+    spans = privately_mapped_checkpoints(num_at_address)
     for weight in foreign:
         address = address_of(weight)
         is_in_file = any(start <= address < end for start, end in spans)
@@ -73,23 +67,3 @@ def _release_pages(mapped: Tensor) -> None:
         if numpy.count_nonzero(entries & _IS_FILE_PAGE) == len(pages):
             address, length = ctypes.c_void_p(pages.start * mmap.PAGESIZE), ctypes.c_size_t(len(pages) * mmap.PAGESIZE)
             ctypes.CDLL(None).madvise(address, length, mmap.MADV_DONTNEED)
-
-
-def _privately_mapped_checkpoints(addresses: Collection[int]) -> list[tuple[int, int]]:
-    """Return the address range of each privately mapped checkpoint that holds one of these addresses.
-
-    psutil would count every page, which takes 20 times as long.
-    """
-    mappings = re.findall(rb"^(\w+)-(\w+) ...p \S+ \S+ \d+ +(/.*)", Path("/proc/self/maps").read_bytes(), re.MULTILINE)
-    spans = [(int(start, 16), int(end, 16), path) for start, end, path in mappings]
-    return [
-        (start, end)
-        for start, end, path in spans
-        if any(start <= address < end for address in addresses) and _is_checkpoint(Path(os.fsdecode(path)))
-    ]
-
-
-def _is_checkpoint(path: Path) -> bool:
-    with suppress(OSError), path.open("rb") as file:  # it may have been deleted
-        return _CHECKPOINT_START.match(file.read(_START_BYTES)) is not None
-    return False
