@@ -115,7 +115,7 @@ class ExitSummary:
 
     def note_failure(self, error: BaseException) -> None:
         """Note that the script has ended with an error, and so may not have reached its model."""
-        self.failure = RuntimeError(repr(error))  # the error itself would keep the frames of the script alive
+        self.failure = error
 
     def report(self) -> None:
         """Print the summary to standard error on the first rank, and start counting anew."""

@@ -13,15 +13,15 @@ import wavelet
 from tests.exact_waves.test_failures import survive
 from tests.exchange import ranks
 
-from .scripts import Oracle, Script, assert_close
+from .scripts import Oracle, Script, assert_close, network
 
 pytestmark = pytest.mark.distributed
 
 
 def without_ddp():
-    script = Script()
-    script.wrapped = script.model
-    script.train(1)
+    model = network()
+    model(torch.ones(2, 8)).sum().backward()
+    torch.optim.SGD(model.parameters()).step()
 
 
 def with_a_hook():
@@ -53,6 +53,14 @@ def by_hand():
             weight.data -= 0.1 * weight.grad
 
 
+def partly_by_hand():
+    script = Script(lambda weights: torch.optim.SGD(list(weights)[2:]))
+    for _ in range(3):
+        script.train(1)
+        weight = next(script.model.parameters())
+        weight.data -= 0.1 * weight.grad
+
+
 def with_zero():
     from torch.distributed.optim import ZeroRedundancyOptimizer
 
@@ -66,14 +74,16 @@ CAUSES = {
     with_further_weights: "also has weights",
     with_lbfgs: "several gradients in one step",
     by_hand: "by hand",
+    partly_by_hand: "by hand",
     with_zero: "communicates by itself",
 }
 
 
 def be_refused(rank, size, program):
-    with pytest.raises(ValueError, match=f"{CAUSES[program]}.*leave --update and --exchange out"):
-        with wavelet.patch(exchange="LocalSGD(period=2)"):
-            program()
+    for options in {"exchange": "LocalSGD(period=2)"}, {"update": "neighbour"}:
+        with pytest.raises(ValueError, match=f"{CAUSES[program]}.*leave --update and --exchange out"):
+            with wavelet.patch(**options):
+                program()
 
 
 @pytest.mark.parametrize("program", CAUSES, ids=lambda program: program.__name__)

@@ -129,12 +129,59 @@ def step_with_a_subclass(rule, size):
 
 
 def write_between_steps(rule, size):
+    """The forwards get masked weights too."""
+    script, seen = Script(), []
+    script.model.register_forward_pre_hook(lambda model, _: seen.append(next(model.parameters())[0].abs().max().item()))
+    for _ in range(5):
+        next(script.model.parameters()).data[0] = 0
+        script.train(1)
+    assert seen == [0] * 5
+    return script, script
+
+
+def write_a_rounding_error_on_one_rank(rule, size):
+    script = Script().train(3)
+    if dist.get_rank() == 0:
+        next(script.model.parameters()).data.mul_(1 + 1e-6)
+    return script.train(4), Oracle(rule, size).train(7)
+
+
+def save_and_load_after_a_forward_without_a_step(rule, size):
     script, oracle = Script().train(3), Oracle(rule, size).train(3)
-    next(script.model.parameters()).data.clamp_(-0.1, 0.1)
-    clamped = oracle.weights()[0].clamp(-0.1, 0.1)
-    for weights in oracle.serial.copies:
-        weights[0].data.copy_(clamped)
-    return script.train(4), oracle.train(4)
+    script.wrapped(torch.ones(2, 8))
+    saved = copy.deepcopy(script.model.state_dict())
+    assert_close(list(saved.values())[:2], oracle.weights()[:2])
+    assert_close(script.train(2).weights(), Oracle(rule, size).train(5).weights())
+    script.wrapped(torch.ones(2, 8))
+    script.model.load_state_dict(saved)
+    return script, oracle
+
+
+def clear_the_state(rule, size):
+    script, oracle = Script().train(3), Oracle(rule, size).train(3)
+    assert len(script.optimizer.state) == len(oracle.weights())
+    script.optimizer.state.clear()
+    oracle.serial.newest[1].state.clear()
+    oracle.serial.flush()
+    return script.train(3), oracle.train(3)
+
+
+def add_a_group(rule, size):
+    def first_half(weights):
+        return momentum(list(weights)[:4])
+
+    script, oracle = Script(first_half).train(3), Oracle(rule, size, first_half).train(3)
+    script.optimizer.param_groups[0]["lr"] = 0.0
+    script.optimizer.add_param_group({"params": list(script.model.parameters())[4:], "lr": 0.0})
+    script.train(2)
+    assert len(script.optimizer.state_dict()["state"]) == len(oracle.weights())
+    return script, oracle
+
+
+def wrap_again(rule, size):
+    script = Script().train(2)
+    script.wrapped = nn.parallel.DistributedDataParallel(script.model)
+    return script.train(5), Oracle(rule, size).train(7)
 
 
 def write_before_a_step(rule, size):
@@ -215,7 +262,8 @@ SCENARIOS = (
         schedule_the_rate_and_keep_the_gradients,
     ),
     *(step_with_a_closure_and_hooks, step_with_a_subclass, write_between_steps, write_before_a_step, load_a_checkpoint),
-    call_the_model_first_in_a_closure,
+    *(call_the_model_first_in_a_closure, write_a_rounding_error_on_one_rank, clear_the_state, add_a_group),
+    *(save_and_load_after_a_forward_without_a_step, wrap_again),
     *(unfreeze_a_layer, use_a_scaler, use_a_scaler_with_a_fused_step, compile_the_model, fork_a_loader),
 )
 
@@ -224,7 +272,8 @@ def play(rank, size, scenario):
     for rule in RULES:
         with wavelet.patch(update=rule):
             script, oracle = scenario(rule, size)
-            assert_close(script.weights(), oracle.weights())
+            assert_close(script.weights(), wanted := oracle.weights())
+        assert_close(script.weights(), wanted)
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.__name__)

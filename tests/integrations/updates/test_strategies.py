@@ -88,6 +88,19 @@ def test_a_strategy_of_messages_learns_and_ends_with_equal_weights(exchange):
     assert_close(*ranks.run(train_by_messages, 2, exchange))
 
 
+def save_and_load(rank, size):
+    with wavelet.patch(exchange="DiLoCo(period=2)"):
+        script = Script()
+        saved = copy.deepcopy(script.train(2).model.state_dict())
+        script.train(3).model.load_state_dict(saved)
+    assert_close(script.weights(), [saved[name] for name, _ in script.model.named_parameters()])
+    return saved
+
+
+def test_a_checkpoint_after_a_period_has_the_mean_buffers_and_the_last_average_spares_loaded_weights():
+    assert_close(*ranks.run(save_and_load, 2))
+
+
 def stay_apart(rank, size):
     calls = []
     with wavelet.patch(exchange="DiLoCo(period=2, stream=true)"):

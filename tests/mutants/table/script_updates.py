@@ -11,8 +11,8 @@ MUTANTS = [
     Mutant(
         "script-writes",
         STALE,
-        "self._rule.write(index, self.training.weights[index].detach())",
-        "pass",
+        "distance = (new - old).abs()",
+        "distance = 0",
         f"{STEP}[write_between_steps]",
     ),
     Mutant("script-changes", STALE, "own[index].add_(change)", "pass", f"{STEP}[write_before_a_step]"),
@@ -35,7 +35,7 @@ MUTANTS = [
     Mutant(
         "script-unseen-updates",
         REQUEST,
-        "self._num_changes >= _MAX_UNSEEN_UPDATES",
+        "self._wrappers[wrapper].unseen_updates.are_found_in(wrapper)",
         "False",
         "tests/integrations/updates/test_failures.py::test_a_refusal_names_its_cause[by_hand]",
     ),

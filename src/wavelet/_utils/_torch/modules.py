@@ -3,7 +3,7 @@
 import operator
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, ExitStack
-from functools import lru_cache
+from functools import lru_cache, wraps
 from typing import Any
 
 import torch
@@ -106,3 +106,18 @@ def _install(stack: ExitStack) -> None:
 
 
 _PATCH = NoticingPatch("module calls", _install)
+
+
+def before_saving_or_loading(stack: ExitStack, notice: Callable[[nn.Module], None]) -> None:
+    """Until ``stack`` closes, call ``notice`` with each module whose state is taken, loaded, pickled or copied."""
+
+    def noticing(original: Callable[..., Any]) -> Callable[..., Any]:
+        @wraps(original)
+        def method(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+            notice(module)
+            return original(module, *args, **kwargs)
+
+        return method
+
+    for name in "state_dict", "load_state_dict", "__getstate__":
+        lend_attribute(stack, nn.Module, name, noticing(getattr(nn.Module, name)))

@@ -64,7 +64,7 @@ def launch(arguments: Sequence[str]) -> None:
         run(target, scripts_arguments)
     except SystemExit as end:
         if end.code:
-            SUMMARY.note_failure(end)
+            SUMMARY.note_failure(SystemExit(end.code))  # without the frames of the script
         raise
     except BaseException as error:
         SUMMARY.note_failure(error)

@@ -58,7 +58,7 @@ class ExchangedSteps(ExchangeRuntime):
     def __init__(self, training: ScriptTraining, sets: list[list[nn.Parameter]], num_trajectories: int) -> None:
         self.training = training
         self.weights, self.num_trajectories = sets, num_trajectories
-        self.buffers = list(training.model.buffers())
+        self.buffers = [buffer.data for buffer in training.model.buffers()]
         self._exchange, self._turns = training.exchange, Turns(training.timeout)
         self._form = self._form_of(training.weights)
         self._number = 0  # of the batch that the script is computing
@@ -72,6 +72,14 @@ class ExchangedSteps(ExchangeRuntime):
     def suits(self, weights: Sequence[nn.Parameter]) -> bool:
         """Whether it can go on with the weights that the optimizer has now."""
         return self._form_of(weights) == self._form
+
+    @property
+    def has_older_weights(self) -> bool:
+        """Whether the model has weights for a batch, which are not the newest."""
+        return False
+
+    def interrupt_batch(self) -> None:
+        """Give such a model the newest weights, until its next training forward."""
 
     def begin_batch(self) -> None:
         """Prepare for a training forward. Only the first after a step has any effect."""
@@ -110,7 +118,7 @@ class ExchangedSteps(ExchangeRuntime):
             self._exchange.finish(self._wave, [None] * len(self.training.weights), Share())
             self._exchange.updated(self._wave)
         if not self._exchange.alike:
-            self.buffers[:] = self.training.model.buffers()
+            self._find_buffers()
             self._settle()
 
     @abstractmethod
@@ -149,8 +157,14 @@ class ExchangedSteps(ExchangeRuntime):
                 count.total  # noqa: B018  (it raises if the ranks train different weights)
 
     def _before_forward(self) -> None:
-        self.buffers[:] = self.training.model.buffers()
+        self._find_buffers()
         self._exchange.before_forward(self._wave)
+
+    def _find_buffers(self) -> None:
+        """The exchange knows buffers by their places. Its writes must not disturb a graph that has saved them."""
+        buffers = [buffer.data for buffer in self.training.model.buffers()]
+        if len(buffers) == len(self.buffers):
+            self.buffers[:] = buffers
 
     def _end_batch(self) -> None:
         self._number += 1

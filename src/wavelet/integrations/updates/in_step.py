@@ -3,7 +3,7 @@
 from torch import nn
 
 from wavelet._utils._torch.tensors import version_of
-from wavelet.devices.gradients import divide_, give_gradients, take_gradients
+from wavelet.devices.gradients import copy_all, divide_, give_gradients, take_gradients
 from wavelet.exchange import Count, Share
 from wavelet.integrations.updates.exchanging import ExchangedSteps, ScriptTraining
 
@@ -17,6 +17,7 @@ class SynchronousSteps(ExchangedSteps):
 
     def after_step(self) -> None:
         self._exchange.updated(0)
+        self._before_forward()  # which applies the buffers' mean, so that a checkpoint has it
         self._versions = list(map(version_of, self.training.weights))
 
     def release(self) -> None:
@@ -27,9 +28,12 @@ class SynchronousSteps(ExchangedSteps):
 
     def _prepare_weights(self) -> None:
         """Tell the exchange, which may keep copies, of the weights that the script has written since its step."""
-        for index, (weight, version) in enumerate(zip(self.training.weights, self._versions, strict=True)):
-            if version_of(weight) != version:
-                self._exchange.rewritten(index)
+        for index in self._written():
+            self._exchange.rewritten(index)
+
+    def _written(self) -> list[int]:
+        versions = zip(map(version_of, self.training.weights), self._versions, strict=True)
+        return [index for index, (now, before) in enumerate(versions) if now != before]
 
     def _begin_update(self, trained: list[bool]) -> Count:
         return self._exchange.begins(0, self._number, 1, [], self._rate(), trained)
@@ -46,8 +50,11 @@ class SynchronousSteps(ExchangedSteps):
             nn.utils.clip_grad_norm_(weights, self._exchange.max_step_norm / rate)
 
     def _settle(self) -> None:
-        self._prepare_weights()
+        """What the script has written since its last step stays, as when it has loaded its best checkpoint."""
+        written = [self.training.weights[index].data for index in self._written()]
+        copies = [weight.clone() for weight in written]
         self._exchange.settle()
+        copy_all(written, copies)
 
     def _rate(self) -> float:
         return max(float(group.get("lr") or 0.0) for group in self.training.optimizer.param_groups)

@@ -4,9 +4,9 @@ import atexit
 import gc
 import sys
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -18,10 +18,10 @@ from torch.utils.weak import WeakIdKeyDictionary
 from wavelet._utils._torch import ddp_reducer
 from wavelet._utils._torch.collectives import has_other_ranks
 from wavelet._utils._torch.distributed import before_destruction
+from wavelet._utils._torch.modules import before_saving_or_loading
 from wavelet._utils._torch.optimizers import after_unscaling, unscale_for_step
 from wavelet._utils._torch.patches import Patch
 from wavelet._utils.text.warnings import ExchangeWarning, warn
-from wavelet.devices.fingerprint import fingerprints
 from wavelet.exchange import Choice, ExchangeError
 from wavelet.exchange.parsing import complete_choice_of
 from wavelet.integrations.summary import SUMMARY
@@ -29,31 +29,18 @@ from wavelet.integrations.updates.counts import UpdateCounts
 from wavelet.integrations.updates.exchanging import ExchangedSteps
 from wavelet.integrations.updates.hooks import StepHooks
 from wavelet.integrations.updates.starting import refusal, require_replaceable, start, weights_of
+from wavelet.integrations.updates.unseen import UnseenUpdates
 from wavelet.tape.entry.scopes import leave_alone
 from wavelet.tape.forward import here
-
-_MAX_UNSEEN_UPDATES = 2
-"""One change to the weights before the first step may be a checkpoint that was loaded late."""
 
 _requests: list[UpdateRequest] = []
 
 
-class _Wrapped:
-    """A DDP wrapper whose all-reduce is off, and what has happened to its weights while no optimizer had them."""
+class _Wrapped(NamedTuple):
+    """What is known of a DDP wrapper whose all-reduce is off."""
 
-    def __init__(self, wrapper: DistributedDataParallel) -> None:
-        self.own_flags = ddp_reducer.sync_flags(wrapper)
-        self.has_optimizer = False
-        self._fingerprints: list[int] | None = None
-        self._num_changes = 0
-
-    def require_seen_updates(self, wrapper: DistributedDataParallel) -> None:
-        """Refuse updates that pass no hook, by which the ranks would drift apart in silence."""
-        before = self._fingerprints
-        self._fingerprints = fingerprints([weight for weight in wrapper.parameters() if weight.requires_grad])
-        self._num_changes += before not in (None, self._fingerprints)
-        if self._num_changes >= _MAX_UNSEEN_UPDATES:
-            raise refusal("the script updates its weights by hand, or in a compiled step")
+    own_flags: dict[str, bool]
+    unseen_updates: UnseenUpdates
 
 
 class UpdateRequest:
@@ -77,6 +64,7 @@ class UpdateRequest:
         self._hooks = WeakIdKeyDictionary()
         self._steps: list[ExchangedSteps] = []
         self._replaced: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+        self._has_ddp = False
         self._scaler: torch.amp.GradScaler | None = None
 
     @contextmanager
@@ -101,12 +89,18 @@ class UpdateRequest:
         """Keep a wrapper from communicating in the forward that it begins."""
         require_replaceable(wrapper)
         if wrapper not in self._wrappers:
-            self._wrappers[wrapper] = _Wrapped(wrapper)
+            self._wrappers[wrapper] = _Wrapped(ddp_reducer.sync_flags(wrapper), UnseenUpdates())
         ddp_reducer.set_sync_flags(wrapper, ddp_reducer.WITHOUT_SYNC)
         if torch.is_grad_enabled():
             self.begin_forward()  # a compiled model has passed no scope
-            if not self._wrappers[wrapper].has_optimizer:
-                self._wrappers[wrapper].require_seen_updates(wrapper)
+            if self._wrappers[wrapper].unseen_updates.are_found_in(wrapper):
+                raise refusal("the script updates a trained weight by hand, or in a compiled step")
+
+    def begin_use_of(self, module: nn.Module) -> None:
+        """Give a module that is about to be saved or loaded the newest weights, also in the middle of a batch."""
+        for steps in self._steps:
+            if steps.has_older_weights and _have_any_in_common(module.parameters(), steps.training.weights):
+                steps.interrupt_batch()
 
     def note_step(self, optimizer: Optimizer) -> None:
         """Hook an optimizer that begins a step, before its own hooks run."""
@@ -135,12 +129,15 @@ class UpdateRequest:
     def _before_step(self, optimizer: Optimizer) -> Callable[[], None] | None:
         wrappers = self._wrappers_of(optimizer)
         if has_other_ranks() and not wrappers:
-            if not self._wrappers:
+            self._has_ddp = self._has_ddp or bool(self._wrappers) or _is_any_wrapper_alive()
+            if not self._has_ddp:
                 raise refusal("the script's model has no DistributedDataParallel wrapper")
             return None  # its weights are this rank's alone
         if not unscale_for_step(optimizer):
             return None
         steps = self._steps_of(optimizer, wrappers)
+        for wrapper in wrappers:
+            self._wrappers[wrapper].unseen_updates.note_step(steps.training.weights)
         with self._telling_of_failure(steps):
             steps.before_step()
 
@@ -151,8 +148,8 @@ class UpdateRequest:
         return after_step
 
     def _wrappers_of(self, optimizer: Optimizer) -> list[DistributedDataParallel]:
-        own = {id(weight) for group in optimizer.param_groups for weight in group["params"]}
-        return [wrapper for wrapper in self._wrappers if not own.isdisjoint(map(id, wrapper.parameters()))]
+        own = [weight for group in optimizer.param_groups for weight in group["params"]]
+        return [wrapper for wrapper in self._wrappers if _have_any_in_common(wrapper.parameters(), own)]
 
     def _steps_of(self, optimizer: Optimizer, wrappers: list[DistributedDataParallel]) -> ExchangedSteps:
         """Return an optimizer's steps. They begin anew if it has other weights."""
@@ -166,8 +163,6 @@ class UpdateRequest:
         self._make_way_for(optimizer, weights)
         settings = self._update, self._exchange, self._scaler, self.counts
         self._steps.append(start(model, optimizer, weights, *settings, is_first=steps is None))
-        for wrapper in wrappers:
-            self._wrappers[wrapper].has_optimizer = True
         atexit.unregister(self._end_at_exit)
         atexit.register(self._end_at_exit)  # so that it precedes the handlers that a framework has added by now
         return self._steps[-1]
@@ -178,7 +173,7 @@ class UpdateRequest:
             gc.collect()  # so that all ranks find the same
         for steps in list(self._steps):
             owner = steps.training.owner()
-            if owner is None or not set(map(id, weights)).isdisjoint(map(id, steps.training.weights)):
+            if owner is None or _have_any_in_common(weights, steps.training.weights):
                 self._end(steps, keeps_groups=False)
                 if owner not in (None, optimizer):
                     self._replaced.add(owner)
@@ -221,6 +216,15 @@ class UpdateRequest:
             ddp_reducer.set_sync_flags(wrapper, wrapped.own_flags)
 
 
+def _have_any_in_common(weights: Iterable[Tensor], others: Iterable[Tensor]) -> bool:
+    return not set(map(id, others)).isdisjoint(map(id, weights))
+
+
+def _is_any_wrapper_alive() -> bool:
+    """A wrapper is otherwise known only from its first forward on."""
+    return any(issubclass(kind, DistributedDataParallel) for kind in set(map(type, gc.get_objects())))
+
+
 def _to_latest(name: str) -> Callable[..., None]:
     def call(*args: Any) -> None:
         for request in _requests[-1:]:
@@ -231,6 +235,7 @@ def _to_latest(name: str) -> Callable[..., None]:
 
 def _install(stack: ExitStack) -> None:
     after_unscaling(stack, _to_latest("agree_on_overflow"))
+    before_saving_or_loading(stack, _to_latest("begin_use_of"))
     if dist.is_available():
         ddp_reducer.before_forwards(stack, _to_latest("begin_forward_of"))
         before_destruction(stack, _to_latest("end_before_groups"))

@@ -25,8 +25,10 @@ from wavelet.engine.asynchronous.rules import IMPLEMENTATIONS
 from wavelet.engine.common.validation import AUTO_RESYNC
 from wavelet.engine.optimizers.hyper_parameters import HyperParameters, changed_entries, read_hyper_parameters
 from wavelet.exact_waves.arrival import Arrival
+from wavelet.exact_waves.steps import with_groups
 from wavelet.exchange import Count, Share
 from wavelet.integrations.updates.exchanging import ExchangedSteps, ScriptTraining
+from wavelet.model.module_contents import are_identical
 from wavelet.tape.entry.scopes import leave_alone, on_this_thread
 from wavelet.tape.recording.held import have_same_bits
 from wavelet.waves.update_rules import UpdateSettings
@@ -60,17 +62,22 @@ class StaleSteps(ExchangedSteps):
         self._reader = ""  # the line that has waited for the newest weights since the last step
         self._scripts_gradients: Gradients = []
         self._hyper_parameters: HyperParameters = read_hyper_parameters(optimizer)
-        self._is_state_replaced = False
-        self._hooks = (
-            optimizer.register_state_dict_pre_hook(self._publish_state),
-            optimizer.register_load_state_dict_pre_hook(self._before_load),
-        )
+        self._shown_state = _state_objects(optimizer)
+        self._had_new_state = False  # whether the script had replaced that when its last step began
+        self._state_hook = optimizer.register_state_dict_pre_hook(self._publish_state)
         quiet_before_fork(self)
         super().__init__(training, self._rule.weights, len(self._rule.optimizers))
 
     def suits(self, weights: Sequence[nn.Parameter]) -> bool:
         trained = {index for index, weight in enumerate(weights) if weight.requires_grad}
         return super().suits(weights) and trained <= set(self._trained)
+
+    @property
+    def has_older_weights(self) -> bool:
+        return self._has_begun and self._withheld is None
+
+    def interrupt_batch(self) -> None:
+        self._show_newest()
 
     def after_step(self) -> None:
         optimizer, weights = self.training.optimizer, self._scripts_trained()
@@ -80,6 +87,8 @@ class StaleSteps(ExchangedSteps):
         now = read_hyper_parameters(optimizer)
         for group, changed, before in zip(optimizer.param_groups, now, self._hyper_parameters, strict=True):
             group.update(changed_entries(changed, before))
+        if not self._had_new_state:  # some optimizers make a state for weights without gradients too
+            self._shown_state = _state_objects(optimizer)
         increment_version(weights)  # as a step does, so that a stale graph raises
         memories = [weight.data for weight in weights]
         self._wanted, self._reader = None, ""
@@ -94,8 +103,7 @@ class StaleSteps(ExchangedSteps):
 
     def release(self) -> None:
         self._show_newest()
-        for hook in self._hooks:
-            hook.remove()
+        self._state_hook.remove()
         self._thread.shutdown()
 
     def wait_until_idle(self) -> None:
@@ -110,15 +118,19 @@ class StaleSteps(ExchangedSteps):
             return
         self._wait(NUM_WAVES - 1)
         self._raise_failure()
-        counts = self.training.counts
-        if self._withheld is not None:
+        counts, optimizer = self.training.counts, self.training.optimizer
+        if self._number == 1:  # so that the script's optimizer has a state that can be read, or cleared
+            self._publish_state(optimizer)
+        if self._withheld is not None and not self._has_new_state(optimizer):
             counts.overlapped += 1
             self._wanted = self._wave
             self._end_withholding()
             return
+        self._end_withholding()
         counts.waited[self._reader] += 1
         if self._has_its_form():  # otherwise the rule begins anew at the step, from the newest weights
             self._adopt_new_weights()
+            self._adopt_new_state(optimizer)
             self._show_at_once(self._wave)
 
     def _begin_update(self, trained: list[bool]) -> Count:
@@ -129,6 +141,7 @@ class StaleSteps(ExchangedSteps):
     def _exchange_gradients(self) -> None:
         wave, weights = self._wave, self.training.weights
         self._adopt_changes()
+        self._had_new_state = self._has_new_state(self.training.optimizer)
         self._hyper_parameters = read_hyper_parameters(self.training.optimizer, self._hyper_parameters)
         self._scripts_gradients = take_gradients(weights)
         for index in self._trained:
@@ -188,6 +201,7 @@ class StaleSteps(ExchangedSteps):
             else:
                 self._adopt_new_weights()
             self._show_at_once(None)
+        self._has_begun = False
 
     def _show_at_once(self, wanted: int | None) -> None:
         self._wanted = wanted
@@ -210,27 +224,44 @@ class StaleSteps(ExchangedSteps):
     def _publish_state(self, optimizer: Optimizer | None) -> None:
         """Let the script's optimizer show the newest state."""
         self._wait(0)
-        if optimizer is not None and not self._is_state_replaced:
-            self._rule.optimizer_of(self._rule.newest).publish(optimizer, read_hyper_parameters(optimizer))
+        if optimizer is None or self._has_new_state(optimizer):
+            return
+        shown = optimizer
+        if len(optimizer.param_groups) != len(self._hyper_parameters):  # the rule begins anew only at the next step
+            shown = with_groups(optimizer, list(map(dict, self._hyper_parameters)))
+        self._rule.optimizer_of(self._rule.newest).publish(shown, read_hyper_parameters(shown))
+        self._shown_state = _state_objects(optimizer)
 
-    def _before_load(self, _optimizer: Optimizer, _state: object) -> None:
-        self._show_newest()
-        self._is_state_replaced, self._has_begun = True, False
+    def _has_new_state(self, optimizer: Optimizer) -> bool:
+        """Whether the script has loaded, cleared or replaced its optimizer's state."""
+        return not are_identical(_state_objects(optimizer), self._shown_state)
+
+    def _adopt_new_state(self, optimizer: Optimizer) -> None:
+        if self._has_new_state(optimizer) and len(optimizer.param_groups) == len(self._hyper_parameters):
+            self._rule.join_waves()
+            self._rule.adopt_optimizer(without_own_hooks(optimizer))
+            self._shown_state = _state_objects(optimizer)
+            warn_of_fresh_start(self.training.counts.method)
 
     def _written(self) -> list[int]:
         """Return the weights that the script has changed since the model got them. It may have used ``.data``."""
         weights, shown = self.training.weights, self.weights[self._shown]
         return [index for index in self._trained if not have_same_bits(weights[index], shown[index])]
 
+    @torch.no_grad()
     def _adopt_new_weights(self) -> None:
-        """Give all waves what the script has written between two batches, as when it loads a checkpoint."""
+        """Give all waves what the script has written between two batches.
+
+        The waves come closer by as much as an element has changed. So a load, a bound or a mask holds for both, and yet
+        a rounding error on one rank, as from merging adapters and taking them out again, stays that small.
+        """
         for index in self._written():
-            self._rule.write(index, self.training.weights[index].detach())
-        if self._is_state_replaced and (optimizer := self.training.owner()) is not None:
-            self._is_state_replaced = False
-            self._rule.join_waves()
-            self._rule.adopt_optimizer(without_own_hooks(optimizer))
-            warn_of_fresh_start(self.training.counts.method)
+            new, old = self.training.weights[index], self.weights[self._shown][index].clone()
+            distance = (new - old).abs()
+            for own in self.weights:
+                gap = own[index] - old
+                own[index].copy_(torch.where(gap.abs() > distance, new + gap - gap.sgn() * distance, new))
+            self._exchange.rewritten(index)
 
     @torch.no_grad()
     def _adopt_changes(self) -> None:
@@ -254,6 +285,11 @@ def warn_of_fresh_start(method: str) -> None:
         "hold its own state.",
         ExchangeWarning,
     )
+
+
+def _state_objects(optimizer: Optimizer) -> list[object]:
+    """Return the containers of an optimizer's state. A lookup may have added an empty one."""
+    return [optimizer.state, *(entry for entry in optimizer.state.values() if isinstance(entry, dict) and entry)]
 
 
 def _own_copy(weight: nn.Parameter) -> nn.Parameter:

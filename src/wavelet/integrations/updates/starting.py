@@ -10,6 +10,7 @@ from torch.optim import Optimizer
 from wavelet._utils._torch.collectives import has_other_ranks
 from wavelet._utils._torch.tensors import is_plain_memory
 from wavelet._utils._torch.wrappers import only_ddp_can
+from wavelet._utils.signatures import signature_of
 from wavelet._version import __version__
 from wavelet.engine.common.meeting import shared_state
 from wavelet.exchange import Choice, check_exchange, connect
@@ -82,6 +83,9 @@ def _obstacle(
     trained = [weight for weight in weights if weight.requires_grad]
     if type(optimizer).__module__.startswith("torch.distributed"):
         return f"{type(optimizer).__name__} communicates by itself"
+    closure = signature_of(type(optimizer).step).parameters.get("closure")
+    if closure is not None and closure.default is closure.empty:
+        return f"{type(optimizer).__name__} computes several gradients in one step"
     if has_other_ranks() and not set(map(id, trained)) <= set(map(id, model.parameters())):
         return "the optimizer also has weights that DistributedDataParallel does not wrap"
     if choice_with_overlap(exchange) is not None:
