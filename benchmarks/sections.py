@@ -62,7 +62,7 @@ SECTIONS = {
     "paper-data": f"{_PAPER} --experiment data --json benchmarks/papers/paper/data_parallel.json --force",
     "paper-model": f"{_PAPER} --experiment model --json benchmarks/papers/paper/results.json --force",
     "waves": "benchmarks/multi_rank/waves/run.py DATA",
-    "rule": "benchmarks/multi_rank/waves/run.py DATA --rule --cases own_loop in_lightning",
+    "rule": "benchmarks/multi_rank/waves/run.py DATA --rule --cases own_loop",
     "two_hosts-all": f"{_TWO_HOSTS} --rounds 3 --unlimited-rounds 0",
     # Three rounds are too noisy to compare the waves on a fast link, where they differ little.
     "two_hosts-variants": (

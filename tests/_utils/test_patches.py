@@ -13,7 +13,8 @@ from torch.utils import checkpoint
 import wavelet
 import wavelet.engine.runner.inside.modules
 import wavelet.integrations.launcher.first_call
-import wavelet.integrations.launcher.models  # these register their patches, and the tape's
+import wavelet.integrations.launcher.models
+import wavelet.integrations.updates.request  # these register their patches, and the tape's
 from tests.support.logs import Log
 from tests.support.texts import Text, next_token, texts
 from wavelet._utils._torch.patches import PATCHES, lend_attribute
@@ -59,7 +60,7 @@ def test_all_are_used_and_then_restored(large_models):
     train("synchronous", fails=False)  # torch imports some of its modules only now
     before = patchable()
     used = train("synchronous", fails=False) | train("predicted", fails=False)
-    for_ranks = {"collectives", "lookups", "ddp calls", "ddp waves", "steps", "norms"}
+    for_ranks = {"collectives", "lookups", "ddp calls", "ddp waves", "steps", "norms", "script updates"}
     for_others = {*for_ranks, "fabric", "draws", "random state", "first call", "fused adam", "fused adam on gpu"}
     assert used - {"fabric", "draws"} == PATCHES.keys() - for_others
     assert patchable() == before

@@ -162,3 +162,9 @@ def test_fingerprints_say_which_tensor_has_changed(numbers):
 def test_a_fingerprint_does_not_depend_on_how_a_tensor_lies_in_memory():
     tensor = torch.randn(6, 5)
     assert fingerprints([tensor.t().contiguous().t()]) == fingerprints([tensor])
+
+
+def test_a_fingerprint_does_not_lend_the_memory_to_numpy():
+    weight = torch.arange(6.0)
+    assert fingerprints([weight[2:], weight[:0]]) == fingerprints([torch.arange(2.0, 6.0), torch.ones(0)])
+    assert weight.untyped_storage().resizable()

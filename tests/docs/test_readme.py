@@ -96,5 +96,6 @@ def test_the_speeds_of_the_waves_on_two_hosts(monkeypatch):
     rows = script.table_of(script.RESULTS)
     assert len(rows) == len(script.CASES)
     assert_published(rows, "waves.md")
+    assert_published(script.table_of(script.RESULTS.with_name("rule.json"), script.WITH_RULE), "script-updates.md")
     for title, _, _, over_launcher, over_python, *_ in rows:
         assert f"| {title} | {over_python.split()[0]}× | {over_launcher.split()[0]}× |" in README.replace("*", "")

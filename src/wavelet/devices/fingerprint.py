@@ -1,11 +1,15 @@
 """Fingerprints of tensors' bytes, to find weights that were written; ``.data`` writes move no version counter."""
 
+import ctypes
 import zlib
 from collections.abc import Sequence
+from typing import Any
 
 import torch
 from torch import Tensor
 
+from wavelet._utils._torch.copy_on_write import address_of
+from wavelet._utils._torch.tensors import is_plain_memory
 from wavelet.devices.shards import local
 
 _COLUMNS = 1024
@@ -23,7 +27,14 @@ def fingerprints(tensors: Sequence[Tensor]) -> list[int]:
     flats = [_flat(tensor) for tensor in tensors]
     if flats and not flats[0].is_cpu:
         return weighted_sums(flats)
-    return [zlib.crc32(flat.view(torch.uint8).numpy().data) for flat in flats]
+    return [zlib.crc32(_bytes_of(flat)) for flat in flats]
+
+
+def _bytes_of(flat: Tensor) -> Any:
+    """An array would mark a weight's memory as lent to NumPy for good, which rules out lazy clones and overlaps."""
+    if is_plain_memory(flat):
+        return (ctypes.c_char * flat.nbytes).from_address(address_of(flat))
+    return flat.view(torch.uint8).numpy().data
 
 
 def weighted_sums(flats: Sequence[Tensor]) -> list[int]:

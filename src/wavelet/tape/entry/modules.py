@@ -12,7 +12,12 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from wavelet._utils._torch.ambient import dynamo_callback, has_usual_dispatch, never_compiled, num_function_modes
-from wavelet._utils._torch.interception import has_users_saved_tensor_hooks, saved_tensor_hooks
+from wavelet._utils._torch.interception import (
+    has_forward_derivatives,
+    has_users_saved_tensor_hooks,
+    is_in_transform,
+    saved_tensor_hooks,
+)
 from wavelet._utils._torch.modules import child_table, forward_hooks_of, has_any_hooks, is_cache, parameter_table
 from wavelet._utils._torch.replacements import replaced_operator
 from wavelet.batch import cost
@@ -107,10 +112,9 @@ def _call_outermost(original: _Call, module: Any, claim: Claim, args: Any, kwarg
     obstacle = claim.obstacle or _obstacle(module, model, large, has_cache=has_cache)
     if obstacle := obstacle or (against_programs(model, module) if is_passive else ""):
         savings.unoptimized[obstacle] += 1
-        may_be_repeated = obstacle == _OBSERVED or (obstacle == _GENERATES and module.training)
         here.is_idle = True
         try:
-            with noting_torchs_masks(model) if may_be_repeated else nullcontext():
+            with noting_torchs_masks(model) if _may_be_repeated(module, obstacle) else nullcontext():
                 return original(module, *args, **kwargs)
         finally:
             here.is_idle = False
@@ -132,6 +136,16 @@ def _call_outermost(original: _Call, module: Any, claim: Claim, args: Any, kwarg
         has_tokens = not all(tensor.dtype.is_floating_point for tensor in tensors)
         if not forward.has_lazy_layers and not is_passive and (has_tokens or forward.paused):
             savings.unskipped[against_packing or (_PAUSED if forward.paused else _NO_PADDING)] += 1
+
+
+def _may_be_repeated(module: nn.Module, obstacle: str) -> bool:
+    """Whether an optimized forward must get the masks of a call that torch runs, if it has the same random state.
+
+    Within an engine's call, a mode is the engine's own. Its measurements must not change the masks of the step.
+    """
+    if obstacle == _OBSERVED:
+        return here.scope is None or is_in_transform() or has_forward_derivatives()
+    return obstacle == _GENERATES and module.training
 
 
 def _holds_texts(arguments: Sequence[Any]) -> bool:
