@@ -135,7 +135,7 @@ def test_the_command_is_listed_and_can_be_called_from_python(tmp_path, capsys):
     (tmp_path / "script.py").write_text("import sys; sys.exit(7 if sys.argv[1:] == ['--help'] else 1)")
     assert run(["run", "--budget", "1x", str(tmp_path / "script.py"), "--help"]) == 7
     assert run(["--help"]) == 0
-    assert "Run a script" in capsys.readouterr().out
+    assert "Run any training script" in capsys.readouterr().out
 
 
 SWITCHED = """
