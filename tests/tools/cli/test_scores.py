@@ -5,6 +5,7 @@ import itertools
 import json
 import math
 import statistics
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -15,7 +16,7 @@ from sklearn.metrics import accuracy_score, f1_score, log_loss, mean_squared_err
 
 from wavelet.jobs import FineTuning, load
 from wavelet.jobs.reading_record import ReadingRecord
-from wavelet.tools.cli import fine_tuning
+from wavelet.jobs.settings import NEW_RUN_RULES, DataRules
 from wavelet.tools.cli.app import run
 
 from .test_recipe import WORDS, folder, train  # noqa: F401
@@ -194,12 +195,18 @@ def save_perceiver():
     hf.PerceiverTokenizer().save_pretrained("perceiver")
 
 
+def read_with_rules(patch, rules):
+    """Prepare the examples as an earlier release did."""
+    read = FineTuning.read_data
+    patch.setattr(FineTuning, "read_data", lambda *args: replace(read(*args), rules=rules))
+
+
 def test_a_run_that_began_without_scaling_its_inner_head_resumes_without(monkeypatch):
     save_perceiver()
     write_scores(300_000, 50_000)
     arguments = "perceiver --data b.csv --validation b.csv --save run"
     with monkeypatch.context() as patch:
-        patch.setattr(fine_tuning, "NEW_RUN_RULES", fine_tuning.NEW_RUN_RULES._replace(scales_inner_heads=False))
+        read_with_rules(patch, NEW_RUN_RULES._replace(scales_inner_heads=False))
         train(f"{arguments} --steps 1")
     resumed = train(f"{arguments} --steps 2 --resume auto")
     assert resumed["validation_loss"] > 250_000**2  # The head still starts near 0, and not at the targets' mean.
@@ -260,12 +267,14 @@ def test_validation_data_that_is_trained_on_gets_a_warning(capsys):
 
 @pytest.mark.parametrize("is_of_release", [False, True])
 @pytest.mark.parametrize(("in_training", "in_evaluation"), [(64, 16), (16, 64)])
-def test_the_maximum_length_does_not_move_the_held_out_part(is_of_release, in_training, in_evaluation):
+def test_the_maximum_length_does_not_move_the_held_out_part(is_of_release, in_training, in_evaluation, monkeypatch):
     rows = [(text, text.split()[0]) for text in TEXTS]
     rows[0] = "old " * 30, "oak"
     write("b.csv", "prompt,completion", rows)
-    if is_of_release:  # a job that a program builds has the rules of 0.7.0
-        job = load("decoder", fine_tuning=FineTuning("b.csv", max_length=in_training))
+    if is_of_release:
+        with monkeypatch.context() as patch:
+            read_with_rules(patch, DataRules())  # those of 0.7.0
+            job = load("decoder", fine_tuning=FineTuning("b.csv", max_length=in_training))
         job.save_pretrained(Path("out"))
         wanted = job.evaluate().loss
     else:
