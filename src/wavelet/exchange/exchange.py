@@ -29,7 +29,7 @@ class Share(NamedTuple):
 
 
 class ExchangeRuntime(ABC):
-    """What an exchange may ask of the runtime that it serves. That is an engine's or the launcher's.
+    """What an exchange may ask of its runtime, which belongs to an engine or to the launcher.
 
     A wave is identified by its index, and a parameter by its index in the user's ``model.parameters()``. A *round* is
     the set of batches or microbatches whose gradients are summed for one update.
@@ -161,13 +161,13 @@ class Exchange:
     """Whether the next exchange may begin before the current one has finished."""
 
     sends_before_forward: bool = False
-    """Whether it sends during a forward, so that it gains only if `begins` precedes that forward."""
+    """Whether the exchange sends during a forward, and so gains only if `begins` precedes that forward."""
 
     max_step_norm: float | None = None
     """The limit on the norm of one plain SGD step, or None for no limit."""
 
     def attach(self, runtime: ExchangeRuntime) -> None:
-        """Connect this exchange to the runtime that it serves. That calls this once, before training starts."""
+        """Connect this exchange to its runtime. The runtime calls this method once, before training starts."""
         self._runtime = runtime
 
     def watch(self, describe: Callable[[], dict[str, Any]], on_failure: Callable[[BaseException], None]) -> None:

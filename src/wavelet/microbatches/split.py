@@ -127,7 +127,7 @@ class SplitRequest:
         return self.divide_lengths(sample_lengths(rows, sides).numpy(), token_cost, finding.min_rows)
 
     def divide_lengths(self, lengths: cost.Lengths, token_cost: Cost, min_rows: int) -> list[list[int]]:
-        """Do the same for samples of these ``lengths``, given the cost of a forward for each token."""
+        """Return the samples of each microbatch, given their ``lengths`` and a forward's cost for each token."""
         if self.count or self.arithmetic is None:
             return cost.group(lengths, self.count or self.min_count, min_rows)
         estimate, threads = token_cost.computed_in(self.arithmetic), cost.wave_threads()

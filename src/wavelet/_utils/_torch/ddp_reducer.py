@@ -85,7 +85,7 @@ def sync_flags(wrapper: Any) -> dict[str, bool]:
 
 
 def set_sync_flags(wrapper: Any, flags: dict[str, bool]) -> None:
-    """Give the wrapper such values."""
+    """Set the wrapper's flags to `WITHOUT_SYNC`, or to a result of `sync_flags`."""
     vars(wrapper).update(flags)
 
 

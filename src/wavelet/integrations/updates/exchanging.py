@@ -70,7 +70,7 @@ class ExchangedSteps(ExchangeRuntime):
         self._exchange.watch(self._describe, self._turns.fail)
 
     def suits(self, weights: Sequence[nn.Parameter]) -> bool:
-        """Whether it can go on with the weights that the optimizer has now."""
+        """Whether these steps can go on with the weights that the optimizer has now."""
         return self._form_of(weights) == self._form
 
     @property
@@ -79,7 +79,7 @@ class ExchangedSteps(ExchangeRuntime):
         return False
 
     def interrupt_batch(self) -> None:
-        """Give such a model the newest weights, until its next training forward."""
+        """Give a model with a batch's older weights the newest ones, until its next training forward."""
 
     def begin_batch(self) -> None:
         """Prepare for a training forward. Only the first after a step has any effect."""

@@ -23,11 +23,11 @@ class StepHooks:
         self._handles = optimizer.register_step_pre_hook(self._pre), optimizer.register_step_post_hook(self._post)
 
     def keep_innermost(self, optimizer: Optimizer) -> None:
-        """Move them inside of the hooks that the script has added since."""
+        """Move both hooks inside of those that the script has added since."""
         put_innermost(optimizer, *self._handles)
 
     def remove(self) -> None:
-        """Take them off the optimizer."""
+        """Take both hooks off the optimizer."""
         for handle in self._handles:
             handle.remove()
 

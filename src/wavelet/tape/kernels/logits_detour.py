@@ -80,7 +80,7 @@ class Fork(SelfContainedFunction):
 
     @staticmethod
     def backward(ctx: Any, gradient: Tensor | None) -> tuple[Tensor | None, ...]:
-        others = (None,) * 5
+        others = (None,) * 5  # for the features, the weight, the bias, the labels and the event
         if gradient is None or not ctx.is_taken.is_set():
             return gradient, None, *others
         stand_in, features, weight, bias, labels = ctx.saved_tensors

@@ -134,7 +134,7 @@ def ctc_loss(call: OperatorCall, log_probs: LazyTensor, targets: Any, lengths: A
 
 @rule("_pack_padded_sequence")
 def pack_padded_sequence(call: OperatorCall, input: LazyTensor, lengths: Tensor, batch_first: bool) -> Any:
-    """So does a recurrent layer whose input is packed."""
+    """Packing for a recurrent layer reads each sequence only up to its length."""
     if type(input) is not LazyTensor or len(call.lazies) > 1:
         return None
     values = _known_up_to(input, lengths, batch_first=batch_first)
