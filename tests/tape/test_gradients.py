@@ -3,7 +3,7 @@
 import pytest
 import torch
 from torch.autograd import grad
-from torch.autograd.graph import register_multi_grad_hook
+from torch.autograd.graph import get_gradient_edge, register_multi_grad_hook
 from torch.nn import functional as F
 
 import wavelet
@@ -23,6 +23,29 @@ def test_autograd_grad_adds_the_shares_of_both_graphs(loss):
     def program(model):
         outputs = run(model)
         return grad(loss(outputs), [outputs, model.head.weight])
+
+    assert_same(program)
+
+
+@with_each_loss
+def test_an_edge_stands_for_the_uses_before_it(loss):
+    def program(model):
+        outputs = run(model)
+        value = loss(outputs)
+        edge, seed = get_gradient_edge(outputs), torch.ones(outputs.shape)
+        del outputs
+        value.backward(inputs=edge, retain_graph=True)
+        return grad(value, [edge, model.head.weight], retain_graph=True), grad(edge, model.head.weight, seed)
+
+    assert_same(program)
+
+
+def test_an_edge_keeps_the_value_before_a_write():
+    def program(model):
+        outputs = run(model)
+        value = outputs[REAL].sum()
+        edge = get_gradient_edge(outputs)
+        return grad(value + outputs.mul_(3)[REAL].square().sum(), edge)
 
     assert_same(program)
 

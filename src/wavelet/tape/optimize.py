@@ -20,7 +20,10 @@ from wavelet.tape.boundaries import checkpointing, interceptors
 from wavelet.tape.boundaries.types_in_hooks import TYPES_IN_HOOKS
 from wavelet.tape.entry import modules
 from wavelet.tape.entry.mapped_weights import move_out_of_mapped_files
+from wavelet.tape.entry.scopes import MARK
 from wavelet.tape.forward import ModelState
+from wavelet.tape.kernels.repeated_masks import watch_on_trial
+from wavelet.tape.operators import edges
 from wavelet.tape.savings import Savings
 from wavelet.tape.switches import Switches, require_boolean
 
@@ -41,6 +44,7 @@ _INTERCEPTORS = Interceptors(
 def _install(stack: ExitStack) -> None:
     _INTERCEPTORS.install(stack)
     make_resizing_safe(stack)
+    edges.install(stack)
     stack.enter_context(ADDRESSES.applied())
     stack.enter_context(TYPES_IN_HOOKS.applied())
 
@@ -120,7 +124,7 @@ def optimize[Model: nn.Module](
 
         mark.waves = DdpWaves(partial(_has_mark, weakref.ref(mark)))
     for module in model.modules():
-        vars(module)[modules.MARK] = mark
+        vars(module)[MARK] = mark
     return model
 
 
@@ -129,7 +133,7 @@ def unoptimize[Model: nn.Module](model: Model) -> Model:
     _require_module(model)
     _end_waves(model)
     for module in model.modules():
-        vars(module).pop(modules.MARK, None)
+        vars(module).pop(MARK, None)
     for weight in model.parameters():
         if type(weight) is nn.Parameter and weight.layout is torch.strided:
             end_sharing(weight)
@@ -146,7 +150,7 @@ def savings(model: nn.Module) -> Savings:
     """
     _require_module(model)
     for module in model.modules():
-        if (mark := vars(module).get(modules.MARK)) is not None:
+        if (mark := vars(module).get(MARK)) is not None:
             counts: Savings = copy.deepcopy(mark.state.savings)
             counts.waves = None if mark.waves is None else copy.deepcopy(mark.waves.counts)
             return counts
@@ -165,6 +169,7 @@ def new_state(model: nn.Module, switches: Switches) -> ModelState:
 def keep_patched(owner: object) -> None:
     """Intercept torch's calls for as long as an object lives."""
     _PATCH.apply_during_life_of(owner)
+    watch_on_trial(owner)
 
 
 def _patched_state(switches: Switches, mean_weight_size: float, padding_ids: frozenset[int]) -> ModelState:
@@ -193,11 +198,11 @@ def _copied_mark(switches: Switches, mean_weight_size: float, padding_ids: froze
 
 def _has_mark(mark: weakref.ref[_Mark], wrapper: nn.Module) -> bool:
     wanted = mark()
-    return wanted is not None and any(vars(module).get(modules.MARK) is wanted for module in wrapper.modules())
+    return wanted is not None and any(vars(module).get(MARK) is wanted for module in wrapper.modules())
 
 
 def _end_waves(model: nn.Module) -> None:
-    for mark in {vars(module).get(modules.MARK) for module in model.modules()}:
+    for mark in {vars(module).get(MARK) for module in model.modules()}:
         if mark is not None and mark.waves is not None:
             mark.waves.close()
 

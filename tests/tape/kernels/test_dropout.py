@@ -1,5 +1,7 @@
 """A dropout mask follows from the random state, the shape and the position."""
 
+from contextlib import nullcontext
+
 import pytest
 import torch
 from torch.autograd import forward_ad
@@ -7,6 +9,10 @@ from torch.nn import functional as F
 from torch.utils.flop_counter import FlopCounterMode
 
 import wavelet
+from tests.support.optimized import unpatch_torch
+from wavelet._utils._torch.patches import PATCHES
+from wavelet.batch import cost
+from wavelet.tape.kernels.repeated_masks import CALLS_ON_TRIAL
 
 from ..models import IDS, MASK, REAL, Encoder, assert_close, assert_same, gradients, of_all, of_real, run
 
@@ -132,6 +138,33 @@ def test_a_forward_that_repeats_a_transform_gets_its_masks(transform):
     assert (torch.rand(1), wavelet.savings(model).kernels) == (after_first, {})
     model(inputs)
     assert {"fast dropout", "fast attention"} <= set(wavelet.savings(model).kernels)
+
+
+class DroppingFirst(Dropping):
+    def forward(self, x):
+        return self.inner(F.dropout(x, 0.25)) + self.drop(x)
+
+
+@pytest.mark.parametrize("is_patched", [False, True])
+def test_a_forward_that_repeats_a_direct_forward_gets_its_masks(is_patched):
+    model, inputs = DroppingFirst(), torch.randn(4, 9, 32)
+    model.inner = torch.nn.Sequential(Dropping(), torch.nn.Dropout(0.5))
+    with wavelet.patch() if is_patched else nullcontext(wavelet.optimize(model)):
+        state = torch.get_rng_state()
+        first, after_first = model.forward(inputs), torch.rand(1)
+        torch.set_rng_state(state)
+        assert_close(model(inputs), first)
+        assert torch.rand(1) == after_first
+
+
+def test_a_small_model_soon_stops_paying_for_repeated_masks(monkeypatch):
+    unpatch_torch()
+    monkeypatch.setattr(cost, "MIN_WORK", 1e9)
+    model = wavelet.optimize(Dropping())
+    for _ in range(CALLS_ON_TRIAL):
+        assert PATCHES["repeated masks"].is_installed
+        model(torch.ones(1, 2, 32))
+    assert not PATCHES["repeated masks"].is_installed
 
 
 def test_a_run_that_begins_anew_from_the_same_seed_gets_torchs_masks():

@@ -1,6 +1,7 @@
 """Private parts of `torch.nn`."""
 
 import operator
+import sys
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, ExitStack
 from functools import lru_cache, wraps
@@ -16,6 +17,17 @@ Loss = nn.modules.loss._Loss
 member_tables = operator.attrgetter("_modules", "_parameters", "_buffers")
 """Returns the dicts that hold a module's children, parameters and buffers."""
 _backward_hook_tables = operator.attrgetter("_backward_hooks", "_backward_pre_hooks")
+
+
+def directly_run_module() -> nn.Module | None:
+    """Return the outermost module that is running on this thread, if it was not called, as in ``model.forward(x)``."""
+    frame, module = sys._getframe().f_back, None
+    while frame is not None:
+        code = frame.f_code
+        if code.co_varnames[:1] == ("self",) and issubclass(type(owner := frame.f_locals.get("self")), nn.Module):
+            module = None if code.co_name in ("__call__", nn.Module.__call__.__name__) else owner
+        frame = frame.f_back
+    return module
 
 
 def has_forward_hooks(module: nn.Module) -> bool:

@@ -55,11 +55,13 @@ class Patch:
                 if not self._num_users:
                     self._undo.close()
 
-    def apply_during_life_of(self, owner: object) -> None:
-        """Keep the patch installed until an object is freed."""
+    def apply_during_life_of(self, owner: object) -> Callable[[], None]:
+        """Keep the patch installed until an object is freed, or until the returned function is called."""
         lease = ExitStack()
         lease.enter_context(self.applied())
-        weakref.finalize(owner, lease.close).atexit = False
+        end = weakref.finalize(owner, lease.close)
+        end.atexit = False
+        return end
 
 
 class NoticingPatch(Patch):

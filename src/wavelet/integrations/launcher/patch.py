@@ -52,11 +52,15 @@ class ScriptPatch(FrameworkPatch):
         return super().last_schedule or (None if self._models is None else self._models.last_schedule)
 
     def _patch_early(self, _torch: ModuleType) -> None:
-        """Before a model's first call, a script may store a custom function's ``apply`` or a weight's address."""
+        """Before a model's first call, a script may store a function's ``apply`` or an address, or draw a mask."""
         from wavelet._utils._torch.addresses import ADDRESSES
         from wavelet._utils._torch.functions import APPLY
         from wavelet._utils._torch.optimizers import add_step_listener, remove_step_listener
+        from wavelet.tape.entry.scopes import in_this_process, not_yet
+        from wavelet.tape.kernels.repeated_masks import watch_on_trial
 
+        self._changes.enter_context(in_this_process(not_yet))
+        self._changes.callback(watch_on_trial(self))
         self._changes.enter_context(APPLY.applied())
         self._changes.enter_context(ADDRESSES.applied())
         if self._changes_update:  # the first step may begin earlier too, and call the model in its closure

@@ -23,12 +23,12 @@ from wavelet._utils._torch.replacements import replaced_operator
 from wavelet.batch import cost
 from wavelet.tape.boundaries import types_in_hooks
 from wavelet.tape.entry.mode import inside, without_mode
-from wavelet.tape.entry.scopes import Claim, scope_of
+from wavelet.tape.entry.scopes import MARK, Claim, scope_of
 from wavelet.tape.forward import ForwardPass, ModelState, here
 from wavelet.tape.hints.learning import layer_of
 from wavelet.tape.hints.padding import CallFrame, named_tensors
 from wavelet.tape.images.gate import are_large_images
-from wavelet.tape.kernels.repeated_masks import noting_torchs_masks
+from wavelet.tape.kernels import repeated_masks
 from wavelet.tape.lazy.parts import Packed
 from wavelet.tape.lazy.rows import LazyRows
 from wavelet.tape.lazy.strides import CONTIGUOUS
@@ -48,8 +48,6 @@ from wavelet.tape.programs.stacks import (
 from wavelet.tape.recording import aging
 from wavelet.tape.rules.operands import as_rows, leading_part
 
-MARK = "_wavelet"
-"""The attribute that each module of an optimized model has. Its ``state`` is the model's `ModelState`."""
 _MIN_LAYER_WORK = 20
 """The work of a mean layer, in `cost.MIN_WORK`, from which a forward pays for intercepting its operators."""
 _MIN_LAYER_WORK_ON_GPU = 20_000
@@ -112,12 +110,16 @@ def _call_outermost(original: _Call, module: Any, claim: Claim, args: Any, kwarg
     obstacle = claim.obstacle or _obstacle(module, model, large, has_cache=has_cache)
     if obstacle := obstacle or (against_programs(model, module) if is_passive else ""):
         savings.unoptimized[obstacle] += 1
+        if savings.unoptimized[obstacle] == repeated_masks.CALLS_ON_TRIAL:
+            repeated_masks.end_trials()
         here.is_idle = True
         try:
-            with noting_torchs_masks(model) if _may_be_repeated(module, obstacle) else nullcontext():
+            with repeated_masks.noting_torchs_masks(model) if _may_be_repeated(module, obstacle) else nullcontext():
                 return original(module, *args, **kwargs)
         finally:
             here.is_idle = False
+    if not is_on_gpu:
+        repeated_masks.keep_watching(model)
     against_packing = _against_packing(model, shows_all_tokens=shows_all_tokens)
     watches_attention = is_on_gpu and (not is_passive or may_have_attention_dropout(model, module))
     forward = ForwardPass(model, savings, is_passive=is_passive, watches_attention=watches_attention)

@@ -15,6 +15,9 @@ from torch.utils.weak import WeakIdKeyDictionary
 from wavelet.tape.forward import ModelState, here
 from wavelet.tape.savings import Savings
 
+MARK = "_wavelet"
+"""The attribute that each module of an optimized model has. Its ``state`` is the model's `ModelState`."""
+
 
 class Claim(NamedTuple):
     """A scope's answer for one call: the model's state, where the call counts, and why torch must run it alone."""
@@ -34,6 +37,11 @@ _process_scopes: list[Scope] = []
 def leave_alone(_module: nn.Module, marked: ModelState | None) -> Claim | None:
     """The scope that optimizes nothing by itself. No other scope overrides it."""
     return None if marked is None else Claim(marked, marked.savings)
+
+
+def not_yet(module: nn.Module, marked: ModelState | None) -> Claim | None:
+    """The launcher's scope before the first call of a module. It only shows that all models will be optimized."""
+    return leave_alone(module, marked)
 
 
 def scope_of(module: nn.Module) -> Scope:

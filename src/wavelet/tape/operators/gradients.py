@@ -17,10 +17,8 @@ from wavelet.tape.lazy.parts import KnownPart, Packed
 from wavelet.tape.lazy.rows import RowPiece
 from wavelet.tape.lazy.substitute import replaced
 from wavelet.tape.lazy.tensor import LazyTensor
+from wavelet.tape.operators.edges import EdgeWithPieces, OutputNumber, Source
 from wavelet.tape.operators.shares import hook_pieces, join_shares
-
-_Source = tuple[Tensor, Callable[[Tensor], Tensor]]
-"""A tensor that gets a share of a lazy tensor's gradient, and the function that gives that share the right shape."""
 
 
 def _pieces(tensor: LazyTensor, cause: Any) -> list[RowPiece]:
@@ -45,11 +43,12 @@ def _watched_pieces(part: KnownPart) -> list[RowPiece]:
     return pieces
 
 
-def _sources(tensor: Any, cause: Any) -> list[_Source]:
-    if not isinstance(tensor, LazyTensor):
-        return [(_plain(tensor, cause), _unchanged)]
-    pieces = [(piece.values, partial(tensor.part.spread, piece.wanted)) for piece in _pieces(tensor, cause)]
-    return [(tensor.plain(cause), _unchanged), *pieces]
+def _sources(tensor: Any, cause: Any) -> list[Source]:
+    """Return the true tensor or edge, and then the pieces."""
+    pieces = tensor.output_nr.pieces if type(tensor) is EdgeWithPieces else []  # type: ignore[attr-defined]
+    if isinstance(tensor, LazyTensor):
+        pieces = [Source(piece.values, partial(tensor.part.spread, piece.wanted)) for piece in _pieces(tensor, cause)]
+    return [Source(_plain(tensor, cause), _unchanged), *pieces]
 
 
 def _unchanged(gradient: Tensor) -> Tensor:
@@ -57,6 +56,10 @@ def _unchanged(gradient: Tensor) -> Tensor:
 
 
 def _plain(value: Any, cause: Any) -> Any:
+    if type(value) in (tuple, list):
+        value = type(value)(item.alone() if type(item) is EdgeWithPieces else item for item in value)
+    elif type(value) is EdgeWithPieces:
+        value = value.alone()
     return replaced(value, lambda tensor: tensor.plain(cause))
 
 
@@ -73,7 +76,7 @@ def _grad(func: Any, outputs: Any, inputs: Sequence[Any], **options: Any) -> tup
         if dense:
             results.append(sum(dense[1:], dense[0]))
         elif options["materialize_grads"]:
-            results.append(torch.zeros_like(group[0][0], requires_grad=options["create_graph"]))
+            results.append(torch.zeros_like(group[0].target, requires_grad=options["create_graph"]))  # type: ignore[arg-type]
         elif options["allow_unused"]:
             results.append(None)
         else:
@@ -167,6 +170,12 @@ def _get_node(func: Any, tensor: LazyTensor) -> Any:
     return node
 
 
+def _get_output_number(func: Any, tensor: LazyTensor) -> int:
+    number = OutputNumber(tensor.plain(func).output_nr)
+    _, *number.pieces = _sources(tensor, func)
+    return number if number.pieces else int(number)
+
+
 def _refuse_if_hooked(tables: list[dict[int, Any]], _: Tensor) -> None:
     if any(len(table) > 1 for table in tables):
         raise LazyTensorError("a hook was added to the node of a tensor whose real tokens were already used")
@@ -181,5 +190,13 @@ GRADIENT_ACCESS: dict[Any, Callable[..., Any]] = {
     Tensor.grad.__get__: _get_grad,  # type: ignore[union-attr]
     Tensor.grad.__set__: _set_grad,  # type: ignore[union-attr]
     Tensor.grad_fn.__get__: _get_node,  # type: ignore[union-attr]
+    Tensor.output_nr.__get__: _get_output_number,  # type: ignore[attr-defined]
 }
 """Each handler takes the operator and its arguments, of which the first or the ``inputs`` are lazy."""
+
+
+def _edge_function(_: type, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+    return GRADIENT_ACCESS[func](func, *args, **kwargs or {})
+
+
+EdgeWithPieces.__torch_function__ = classmethod(_edge_function)  # type: ignore[attr-defined]
