@@ -44,6 +44,7 @@ SECTIONS = {
     "gpu-lora": f"{_GPU} lora-135m lora-1b",
     "gpu-large-lora": "benchmarks/speed/gpu/run.py --first-steps 300 --jobs lora-8b",
     "overhead": "benchmarks/overhead/optimize/run.py DATA",
+    "release": "benchmarks/overhead/release/run.py DATA",
     "ways_in-evaluator": f"{_WAYS_IN} evaluator --rounds 45",  # its tiny input is within noise of the plain loop
     "ways_in-others": f"{_WAYS_IN} optimize run engine trainer lightning train evaluate predict",
     **{
