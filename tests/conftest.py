@@ -149,6 +149,6 @@ def no_thread_left():
 
 
 @pytest.fixture
-def on_replicas(monkeypatch):
+def asynchronous_rule(monkeypatch):
     """For tests of the asynchronous runtime: an engine that is given no rule has ``update="predicted"``."""
     monkeypatch.setitem(Wavelet.__init__.__kwdefaults__, "update", "predicted")

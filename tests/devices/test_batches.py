@@ -185,7 +185,7 @@ def test_an_engine_takes_it(make):
     assert_same(trained_weights(model), [p.detach() for p in serial.newest[0]])
 
 
-@pytest.mark.usefixtures("on_replicas")
+@pytest.mark.usefixtures("asynchronous_rule")
 def test_a_single_tensor_and_none():
     model = nn.Linear(4, 1)
     with wavelet.Wavelet(model, momentum(model.parameters()), lambda m, b: m(b).mean()) as engine:
@@ -229,7 +229,7 @@ class Output:
     score: torch.Tensor
 
 
-@pytest.mark.usefixtures("on_replicas")
+@pytest.mark.usefixtures("asynchronous_rule")
 def test_the_other_entries_of_a_mapping_are_outputs_without_history():
     def detailed(model, batch):
         x, y = batch
@@ -404,8 +404,7 @@ def test_sparse_tensors_as_buffers_and_in_batches_within_a_budget(layout):
         return torch.sparse.mm(batch[0], model(batch[1])).square().mean()
 
     # torch does not copy a model with a CSR buffer
-    replicate = (lambda: Graph(adjacency.clone())) if layout == torch.sparse_csr else None
-    with wavelet.Wavelet(model, optimizer, loss, budget="2x", replicate=replicate, accumulate=2) as engine:
+    with wavelet.Wavelet(model, optimizer, loss, budget="2x", accumulate=2) as engine:
         losses = [engine.step((adjacency, torch.ones(6, 4))).loss for _ in range(8)]
     assert losses[-1] < losses[0]
 

@@ -17,7 +17,7 @@ from wavelet.waves.turns import Turns
 
 from . import cuda_stand_in
 
-pytestmark = pytest.mark.usefixtures("on_replicas")
+pytestmark = pytest.mark.usefixtures("asynchronous_rule")
 
 
 def momentum(parameters):

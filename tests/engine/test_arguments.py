@@ -1,7 +1,5 @@
 """Every refusal at construction: the sentence says what was given, what is allowed, and what to do."""
 
-import threading
-
 import numpy
 import pytest
 import torch
@@ -61,7 +59,6 @@ def make(model=None, optimizer=None, loss_function=loss, **options):
             "loss is a CrossEntropyLoss, which takes outputs and targets: give a function of (model, batch) that runs "
             "the model and calls it.",
         ),
-        ({"update": "predicted", "replicate": lambda: 3}, "replicate() gave a int: it must build a torch.nn.Module."),
     ],
 )
 def test_an_argument_that_makes_no_sense(options, sentence):
@@ -82,7 +79,7 @@ def test_an_engine_made_under_inference_mode():
         make()
 
 
-@pytest.mark.usefixtures("on_replicas")
+@pytest.mark.usefixtures("asynchronous_rule")
 def test_parameters_in_the_same_memory():
     model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
     model[1].weight = nn.Parameter(model[0].weight.data)
@@ -114,14 +111,14 @@ def test_an_optimizer_that_is_no_optimizer():
         make(optimizer="adam")
 
 
-@pytest.mark.usefixtures("on_replicas")
+@pytest.mark.usefixtures("asynchronous_rule")
 def test_an_optimizer_that_needs_a_closure():
     model = mlp(depth=1)
     with pytest.raises(ValueError, match="LBFGS needs a closure that evaluates the model again"):
         make(model, torch.optim.LBFGS(model.parameters()))
 
 
-@pytest.mark.usefixtures("on_replicas")
+@pytest.mark.usefixtures("asynchronous_rule")
 def test_an_optimizer_with_parameters_outside_the_model():
     model = mlp(depth=1)
     groups = [{"params": list(model.parameters())}, {"params": [nn.Parameter(torch.ones(1))]}]
@@ -151,7 +148,7 @@ def test_nothing_to_train():
 
 @needs_torchscript
 @pytest.mark.filterwarnings("ignore:`torch.jit:DeprecationWarning")
-@pytest.mark.usefixtures("on_replicas")
+@pytest.mark.usefixtures("asynchronous_rule")
 def test_a_scripted_module():
     """It was trained without a word, and none of its weights moved."""
     model = nn.Sequential(nn.Linear(8, 8), torch.jit.script(nn.Linear(8, 4)))
@@ -161,7 +158,7 @@ def test_a_scripted_module():
     wavelet.Wavelet(model, torch.optim.SGD(model.parameters(), lr=0.1), loss).close()
 
 
-@pytest.mark.usefixtures("on_replicas")
+@pytest.mark.usefixtures("asynchronous_rule")
 def test_a_buffer_that_shows_a_weight():
     """In a copy of the model it kept the weight of the beginning."""
     model = mlp()
@@ -170,7 +167,7 @@ def test_a_buffer_that_shows_a_weight():
         wavelet.Wavelet(model, torch.optim.SGD(model.parameters(), lr=0.1), loss)
 
 
-@pytest.mark.usefixtures("on_replicas")
+@pytest.mark.usefixtures("asynchronous_rule")
 def test_a_lazy_module():
     """A parameter without a shape cannot be copied."""
     model = nn.Sequential(nn.LazyLinear(4))
@@ -189,7 +186,7 @@ class Elsewhere(nn.Parameter):
     device = torch.device("cuda:1")
 
 
-@pytest.mark.usefixtures("on_replicas")
+@pytest.mark.usefixtures("asynchronous_rule")
 def test_a_model_on_several_devices():
     model = nn.Linear(8, 4)
     model.bias = Elsewhere(torch.zeros(4))
@@ -201,7 +198,7 @@ class OnAnotherKind(nn.Parameter):
     device = torch.device("mps")
 
 
-@pytest.mark.usefixtures("on_replicas")
+@pytest.mark.usefixtures("asynchronous_rule")
 def test_a_device_that_waves_do_not_run_on():
     model = nn.Module()
     model.weight = OnAnotherKind(torch.zeros(4))
@@ -209,7 +206,7 @@ def test_a_device_that_waves_do_not_run_on():
         make(model)
 
 
-@pytest.mark.usefixtures("on_replicas")
+@pytest.mark.usefixtures("asynchronous_rule")
 def test_collectives_inside_the_model():
     def model():
         return nn.Sequential(nn.Linear(8, 4), nn.SyncBatchNorm(4))
@@ -219,59 +216,7 @@ def test_collectives_inside_the_model():
     make(model(), waves=1).close()
 
 
-@pytest.mark.parametrize("attribute", [threading.Lock(), (i for i in range(3))], ids=["lock", "iterator"])
-@pytest.mark.usefixtures("on_replicas")
-def test_a_model_that_cannot_be_copied(attribute):
-    model = mlp(depth=1)
-    model.helper = attribute
-    with pytest.raises(
-        ValueError, match=r"the model cannot be copied for the waves \(cannot pickle .*: pass replicate="
-    ):
-        make(model)
-
-
-def with_tanh(model):
-    model[1][2] = nn.Tanh()
-    return model
-
-
-@pytest.mark.parametrize(
-    "other",
-    [
-        lambda: mlp(depth=2),
-        lambda: nn.Sequential(nn.Linear(8, 16, bias=False), *mlp(depth=1)[1:]),
-        lambda: mlp(depth=1).double(),
-        lambda: with_tanh(mlp(depth=1)),
-    ],
-    ids=["depth", "bias", "dtype", "activation"],
-)  # fmt: skip
-@pytest.mark.usefixtures("on_replicas")
-def test_replicate_that_builds_another_structure(other):
-    with pytest.raises(ValueError, match="a copy of the model differs from it in parameters, buffers, ties or modules"):
-        make(replicate=other)
-
-
-def test_replicate_that_is_a_module_and_not_a_function():
-    with pytest.raises(ValueError, match="replicate"):
-        make(replicate=mlp(depth=1))
-
-
-@pytest.mark.usefixtures("on_replicas")
-def test_replicate_that_gives_the_original():
-    model = mlp(depth=1)
-    with pytest.raises(ValueError, match=r"shares .* with the original"):
-        make(model, replicate=lambda: model)
-
-
-@pytest.mark.usefixtures("on_replicas")
-def test_replicate_that_gives_the_same_module_twice():
-    """Two waves on one module would write each other's weights."""
-    again = mlp(depth=1)
-    with pytest.raises(ValueError, match="shares"):
-        make(replicate=lambda: again)
-
-
-@pytest.mark.usefixtures("on_replicas")
+@pytest.mark.usefixtures("asynchronous_rule")
 def test_a_refusal_leaves_no_trace():
     """Neither a hook on the optimizer, nor a thread, nor another number of threads."""
     model = mlp(depth=1)
@@ -279,6 +224,6 @@ def test_a_refusal_leaves_no_trace():
     with pytest.raises(ValueError):
         make(model, optimizer, waves=0)
     with pytest.raises(ValueError):
-        make(model, optimizer, replicate=lambda: mlp(depth=2))
+        make(model, optimizer, split=lambda batch: batch)
     assert not optimizer._optimizer_load_state_dict_post_hooks
     assert torch.get_num_threads() == 2

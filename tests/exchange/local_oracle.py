@@ -1,6 +1,6 @@
 """A serial reference for strategies with local updates, in which one process simulates all ranks in turn.
 
-Written from the definitions: a rank updates its replicas by the update rule with its own gradients; after an update of
+Written from the definitions: a rank updates its waves by the update rule with its own gradients; after an update of
 trajectory t (and before it, for layer-wise mixing) a *mixer* may write the weights of trajectory t of all ranks.
 """
 

@@ -249,7 +249,7 @@ def test_a_budget_is_kept_and_changes_nothing(tmp_path, unbounded):
     if "microbatches" not in unbounded:  # a batch that is checked gets all threads, which round differently
         torch.set_num_threads(1)
     found = []
-    for options in (unbounded, {"budget": "1x"}):  # both have staggered replicas
+    for options in (unbounded, {"budget": "1x"}):  # both have staggered waves
         seed_everything(0, verbose=False)
         module, strategy = Deep(), WaveletStrategy(**PREDICTED, **options)
         plans = []

@@ -131,7 +131,7 @@ def _train(rank, size, plan):
         optimizer.step()
         optimizer.zero_grad()
     waves = shard(whole(), plan)
-    with wavelet.Wavelet(waves, adam(waves), loss, replicate=lambda: shard(whole(), plan)) as engine:
+    with wavelet.Wavelet(waves, adam(waves), loss) as engine:
         for batch in mine:
             engine.step(batch)
     alone, alone_in_waves = whole(), whole()

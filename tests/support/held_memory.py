@@ -11,7 +11,7 @@ from torch import nn
 import wavelet
 import wavelet.jobs
 from wavelet.devices import parts_of
-from wavelet.engine.asynchronous.runtime import ReplicaRuntime
+from wavelet.engine.asynchronous.runtime import AsynchronousRuntime
 
 
 def most_held(engine: wavelet.Wavelet, work: Callable[[], Any]) -> int:
@@ -29,14 +29,16 @@ def most_held_in_place(model: nn.Module, optimizers: Iterable[torch.optim.Optimi
 
 def _resting(engine: wavelet.Wavelet) -> tuple[int, int]:
     """Bytes of all tensors that an idle engine holds, and of them the window's gradients."""
-    assert isinstance(engine.runtime, ReplicaRuntime)
+    assert isinstance(engine.runtime, AsynchronousRuntime)
     machinery = engine.runtime.machinery
     rule = machinery.rule
     window = [g for gradients in rule.kept().get("window", []) for g in gradients if g is not None]
     tensors: list[Any] = [parameter for wave in rule.weights for parameter in wave]
     tensors += [value for copy in rule.optimizers for _, state in copy.states() for value in state.values()]
     tensors += [buffer for buffer in machinery.forward.buffers if buffer is not None]
-    tensors += [buffer for wave in machinery.waves.waves for buffer in wave.replica.model.buffers()]
+    for wave in machinery.waves.waves:
+        with wave.tensors.installed():
+            tensors += wave.tensors.model.buffers()
     tensors += list(engine.runtime.model.buffers())
     return _bytes_of(tensors) + sum(g.nbytes for g in window), sum(g.nbytes for g in window)
 

@@ -133,7 +133,7 @@ def test_a_forward_runs_on_the_callers_thread_beside_the_backward_before_it(all_
         ({"split": 2}, "split is a int"),
         ({"microbatches": 2, "divide": False}, "leave one out"),
         ({"split": len, "update": "delayed"}, "needs update='synchronous'"),
-        ({"update": "predicted"}, "trains replicas"),
+        ({"update": "predicted"}, "keeps them apart"),
     ],
 )
 def test_refused_options(options, message):

@@ -14,7 +14,7 @@ TITLES = {
     "default": "One wave",
     "exact": "Exact waves",
     "neighbour": "The paper's rule",
-    "no-kernels": "Staggered replicas",
+    "no-kernels": "Staggered waves",
     "predicted": "`predicted`",
     "ddp-2": "DDP, accumulating 2",
     "default-2": "One wave, `accumulate=2`",

@@ -14,10 +14,10 @@ _PLAIN_BACKWARDS = ("Precision", "MixedPrecision", "FSDPPrecision")
 """The plugins whose ``backward`` is torch's own, unless they have a gradient scaler."""
 
 
-def check_fabric(model: nn.Module, *, on_replicas: bool) -> None:
+def check_fabric(model: nn.Module, *, is_asynchronous: bool) -> None:
     """Refuse a model for which the engine's backward cannot stand in for ``fabric.backward``.
 
-    ``on_replicas`` says that Wavelet will run copies of the model, as asynchronous rules and `wavelet.profile` do.
+    ``is_asynchronous`` says that a wave's thread will run the backward, as it does for `wavelet.profile` too.
 
     Raises:
         ValueError: Fabric's strategy or precision is not supported.
@@ -43,7 +43,7 @@ def check_fabric(model: nn.Module, *, on_replicas: bool) -> None:
                 f"Fabric's {type(strategy).__name__} with {type(precision).__name__} has a backward of its own, which "
                 "Wavelet cannot run: choose another strategy or precision."
             )
-        if on_replicas and not _has_method_of(precision, "backward", "Precision"):
+        if is_asynchronous and not _has_method_of(precision, "backward", "Precision"):
             raise ValueError(
                 "asynchronous rules and wavelet.profile() cannot use Fabric's mixed precision: choose "
                 "precision='32-true', and pass autocast=torch.bfloat16 to Wavelet."

@@ -1,4 +1,4 @@
-"""Chooses the number of waves by timing and profiling runtimes on copies of the model."""
+"""Chooses the number of waves by timing and profiling runtimes on copies of the weights."""
 
 import copy
 import gc
@@ -19,14 +19,16 @@ from wavelet._utils.text.warnings import BudgetWarning, ScheduleWarning, Trainin
 from wavelet.batch.samples import Part, Samples
 from wavelet.devices import make_device, move
 from wavelet.devices.device import RandomState
+from wavelet.engine.asynchronous.model_checks import check_model
 from wavelet.engine.asynchronous.optimizer import OptimizerCopy
-from wavelet.engine.asynchronous.replica import check_model, make_replicas
-from wavelet.engine.asynchronous.runtime import ReplicaRuntime
+from wavelet.engine.asynchronous.runtime import AsynchronousRuntime
+from wavelet.engine.asynchronous.tensors import WaveTensors
 from wavelet.engine.common.options import LossFunction
 from wavelet.engine.common.runtime import Runtime
 from wavelet.engine.common.tool import without_tool
 from wavelet.engine.optimizers import RULES
 from wavelet.microbatches.write_log import WriteLog
+from wavelet.model.snapshot import Snapshot
 from wavelet.waves.memory import Request
 from wavelet.waves.memory.budget import Budget
 from wavelet.waves.memory.plan import WORTH_A_WAVE, make_plan
@@ -39,13 +41,13 @@ NUM_TIMED = 4
 NUM_BESIDE = 6
 """The number of batches per wave that are timed to measure how much concurrent waves slow each other down."""
 
-Make = Callable[..., ReplicaRuntime]
+Make = Callable[..., AsynchronousRuntime]
 
 
 def choose_waves(engine: Runtime, batch: Any) -> int:
-    """Choose one or two waves by measuring both on copies of the model, with the engine's first batch."""
+    """Choose one or two waves by measuring both on copies of the weights, with the engine's first batch."""
     options, request = engine.options, engine.options.memory_limit
-    model, optimizer, replicate = engine.model, engine.optimizer, options.replicate
+    model, optimizer = engine.model, engine.optimizer
     settings, accumulate = options.settings, engine.accumulate
     batch = move(batch, None, copy=True)  # the loss function may modify the batch in place
     whole_rounds = RULES[engine.update].whole_rounds
@@ -55,7 +57,7 @@ def choose_waves(engine: Runtime, batch: Any) -> int:
         warn(f"waves='auto' uses one wave: the batch cannot be split in two, as {error}.", ScheduleWarning)
         return 1
 
-    def make(model: nn.Module, optimizer: Optimizer, count: int, request: Request | None = None) -> ReplicaRuntime:
+    def make(model: nn.Module, optimizer: Optimizer, count: int, request: Request | None = None) -> AsynchronousRuntime:
         alone = replace(
             options,
             loss=loss,
@@ -66,22 +68,22 @@ def choose_waves(engine: Runtime, batch: Any) -> int:
             exchange=None,
             chosen=False,
         )
-        return ReplicaRuntime(model, optimizer, None, alone, count)
+        return AsynchronousRuntime(model, optimizer, None, alone, count)
 
     with untouched(model), undoing_writes(without_tool(options.loss)) as loss:
         if request is None:
             systems = {1: partial(make, count=1), 2: partial(make, count=2)}
-            rates = compare(systems, model, optimizer, replicate, [batch])
+            rates = compare(systems, model, optimizer, [batch])
             return 2 if rates[2] > WORTH_A_WAVE * rates[1] else 1
 
-        def budgeted(model: nn.Module, optimizer: Optimizer, count: int) -> ReplicaRuntime:
+        def budgeted(model: nn.Module, optimizer: Optimizer, count: int) -> AsynchronousRuntime:
             return make(model, optimizer, count, replace(request, budget=Budget(ratio=count)))
 
         if whole_rounds:  # profile both wave counts on half the batch, which is what each of two waves gets
             batch, accumulate = parts[0].batch, 2
         profiles: dict[int, Profile] = {}
         for count in (1, 2):
-            profiles[count] = profile_with(budgeted, model, optimizer, replicate, batch, count, profiles)
+            profiles[count] = profile_with(budgeted, model, optimizer, batch, count, profiles)
     assert request.budget is not None
     whole = merged(profiles, None)
     return make_plan(whole, request.budget, update=engine.update, accumulate=engine.accumulate).waves
@@ -91,17 +93,15 @@ def compare(
     systems: Mapping[Any, Callable[[nn.Module, Optimizer], Any]],
     model: nn.Module,
     optimizer: Optimizer,
-    replicate: Callable[[], nn.Module] | None,
     batches: Sequence[Any],
     seconds: float = SECONDS_TO_COMPARE,
     on_round: Callable[[], None] = lambda: None,
 ) -> dict[Any, float]:
-    """Return each system's batches per second, as the median of alternating rounds on copies of the model.
+    """Return each system's batches per second, as the median of alternating rounds on copies of the weights.
 
     Args:
         systems: Factories of the training loops to compare, by name. A factory takes a model and an optimizer, and
             returns a context manager with ``step(batch)`` and ``drain()``.
-        replicate: Builds a fresh model, if the model cannot be deep-copied.
         batches: The batches to cycle through.
         seconds: The minimum duration of one round of one system.
         on_round: Called after each round of each system.
@@ -109,7 +109,7 @@ def compare(
     rates: dict[Any, list[float]] = {name: [] for name in systems}
     for _ in range(ROUNDS):
         for name, make in systems.items():
-            with make(*copies(model, optimizer, replicate)) as loop:
+            with trial(model, optimizer) as own, make(model, own) as loop:
                 rates[name].append(_rate(loop, batches, seconds))
             on_round()
     return {name: sorted(round_rates)[ROUNDS // 2] for name, round_rates in rates.items()}
@@ -132,7 +132,6 @@ def profile_with(
     make: Make,
     model: nn.Module,
     optimizer: Optimizer | None,
-    replicate: Any,
     batch: Any,
     count: int,
     before: dict[int, Profile],
@@ -140,9 +139,9 @@ def profile_with(
     """Profile a runtime with ``count`` waves, using the same blocks as the earlier profiles in ``before``.
 
     ``make(model, optimizer, count)`` builds that runtime with a memory budget, so that it measures its first batches.
-    It gets copies of the model and the optimizer.
+    It gets the model and the optimizer of a `trial`.
     """
-    with make(*copies(model, optimizer, replicate), count) as engine:
+    with trial(model, optimizer) as own, make(model, own, count) as engine:
         profiler = engine.memory.profiler
         for known in before.values():
             profiler.blocks = known.blocks
@@ -193,7 +192,7 @@ def untouched(model: nn.Module) -> Iterator[None]:
 
 @contextmanager
 def undoing_writes(loss: LossFunction) -> Iterator[LossFunction]:
-    """Yield a loss whose writes, as to a teacher that is not copied with the model, are undone at the end.
+    """Yield a loss whose writes, as to a teacher outside the model, are undone at the end.
 
     Only its first call is watched, since later ones are timed.
     """
@@ -210,11 +209,16 @@ def undoing_writes(loss: LossFunction) -> Iterator[LossFunction]:
         writes.undo()
 
 
-def copies(
-    model: nn.Module, optimizer: Optimizer | None, replicate: Callable[[], nn.Module] | None
-) -> tuple[nn.Module, Optimizer]:
-    model_copy = make_replicas(model, 1, replicate)[0].model
-    parameters = list(model_copy.parameters())
-    if optimizer is None:
-        return model_copy, torch.optim.SGD(parameters, lr=1e-9)
-    return model_copy, OptimizerCopy(optimizer, list(model.parameters()), parameters).optimizer
+@contextmanager
+def trial(model: nn.Module, optimizer: Optimizer | None) -> Iterator[Optimizer]:
+    """Give a model copies of its tensors, and yield an optimizer for those. Afterwards its modules are as they were."""
+    snapshot, theirs = Snapshot(model.named_modules()), list(model.parameters())
+    tensors = WaveTensors(model)
+    try:
+        with tensors.installed():
+            if optimizer is None:
+                yield torch.optim.SGD(tensors.parameters, lr=1e-9)
+            else:
+                yield OptimizerCopy(optimizer, theirs, tensors.parameters).optimizer
+    finally:
+        snapshot.restore()

@@ -1,6 +1,6 @@
-"""Measures a step's memory and time (`wavelet.profile`) and the curvature of the loss, on copies of the model."""
+"""Measures a step's memory and time (`wavelet.profile`) and the curvature of the loss, on copies of the weights."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import torch
@@ -10,8 +10,8 @@ from torch.optim import Optimizer
 from wavelet.devices import make_device, map_tensors, move, tensors_in
 from wavelet.devices.device import RandomState, autocasting
 from wavelet.engine import Wavelet
-from wavelet.engine.asynchronous.runtime import ReplicaRuntime
-from wavelet.engine.autotune import Make, copies, merged, profile_with, undoing_writes, untouched
+from wavelet.engine.asynchronous.runtime import AsynchronousRuntime
+from wavelet.engine.autotune import Make, merged, profile_with, trial, undoing_writes, untouched
 from wavelet.engine.common.options import LossFunction
 from wavelet.engine.optimizers import Optimizers, together
 from wavelet.exchange import Alone
@@ -30,12 +30,11 @@ def profile(
     waves: Sequence[int] = (1, 2),
     autocast: torch.dtype | None = None,
     compile: bool = False,
-    replicate: Callable[[], nn.Module] | None = None,
     blocks: Sequence[str | nn.Module] | None = None,
 ) -> Profile:
     """Measure the memory and time of one training step, per block and for each number of waves.
 
-    Runs about 45 steps on copies of the model; the model, its optimizer and random state stay as they are.
+    Runs about 45 steps on copies of the weights; the model, its optimizer and random state stay as they are.
 
     Args:
         model: The model, which must be on the CPU or on one CUDA device.
@@ -45,7 +44,6 @@ def profile(
         waves: The numbers of waves to measure; 1 is the baseline.
         autocast: The autocast dtype for the forward, such as ``torch.bfloat16``.
         compile: Whether to compile the model's forward.
-        replicate: Builds a fresh model, if ``copy.deepcopy`` cannot copy the model.
         blocks: The modules, or their names, at which a forward may wait for memory. By default they are detected.
 
     Raises:
@@ -54,13 +52,13 @@ def profile(
     if not isinstance(waves, Sequence) or not waves or any(type(count) is not int or count < 1 for count in waves):
         raise ValueError(f"waves={waves!r} makes no sense: give the numbers of waves to measure, such as (1, 2).")
 
-    def make(model: nn.Module, optimizer: Optimizer, count: int) -> ReplicaRuntime:
-        options: dict[str, Any] = {"autocast": autocast, "compile": compile, "replicate": replicate, "blocks": names}
+    def make(model: nn.Module, optimizer: Optimizer, count: int) -> AsynchronousRuntime:
+        options: dict[str, Any] = {"autocast": autocast, "compile": compile, "blocks": names}
         options |= {"accumulate": count, "exchange": Alone()}  # each wave takes the whole batch
         runtime = Wavelet(
             model, optimizer, watched, waves=count, update="predicted", budget=f"{count}x", **options
         ).runtime
-        assert isinstance(runtime, ReplicaRuntime)
+        assert isinstance(runtime, AsynchronousRuntime)
         return runtime
 
     given = None if optimizer is None else together(optimizer)
@@ -69,8 +67,8 @@ def profile(
     profiles: dict[int, Profile] = {}
     with untouched(model), undoing_writes(loss) as watched, on_this_thread(leave_alone):
         for count in sorted(set(waves)):
-            profiles[count] = profile_with(make, model, given, replicate, batch, count, profiles)
-        smaller = _smaller(make, model, given, replicate, batch, profiles[min(profiles)].samples)
+            profiles[count] = profile_with(make, model, given, batch, count, profiles)
+        smaller = _smaller(make, model, given, batch, profiles[min(profiles)].samples)
     return merged(profiles, smaller)
 
 
@@ -79,19 +77,18 @@ def rate_times_curvature(
 ) -> float:
     """Measure the optimizer's first step against the loss's curvature: 1 reaches the minimum, and 2 is unstable.
 
-    The result is Δ·(g′ − g) / −Δ·g, where Δ is the step on a copy of the model, and g and g′ are the gradients before
+    The result is Δ·(g′ − g) / −Δ·g, where Δ is the step on a copy of the weights, and g and g′ are the gradients before
     and after the step. For SGD this is the learning rate times the curvature along the gradient. The curvature may be
     higher in other directions.
     """
-    with untouched(model):
-        model_copy, optimizer_copy = copies(model, optimizer, None)
-        weights = [weight for weight in model_copy.parameters() if weight.requires_grad]
+    with untouched(model), trial(model, optimizer) as optimizer_copy:
+        weights = [weight for weight in model.parameters() if weight.requires_grad]
         batch = move(batch, weights[0].device, copy=True)
 
         def gradients() -> Tensor:
             state = RandomState(make_device(weights[0].device, 1))
             with autocasting(weights[0].device, autocast):
-                value, *_ = split_result(loss(model_copy, batch))
+                value, *_ = split_result(loss(model, batch))
             value.backward()
             state.restore()  # both gradients must use the same dropout masks
             return flat(
@@ -108,16 +105,14 @@ def rate_times_curvature(
         return float(step @ (gradients() - before) / -(step @ before))
 
 
-def _smaller(
-    make: Make, model: nn.Module, optimizer: Optimizer | None, replicate: Any, batch: Any, samples: int
-) -> Smaller | None:
+def _smaller(make: Make, model: nn.Module, optimizer: Optimizer | None, batch: Any, samples: int) -> Smaller | None:
     """Measure the memory of half a batch; return None if the batch cannot be halved."""
     half = samples // 2
     smaller = first_samples(batch, half, samples)
     if smaller is None:
         return None
     try:
-        with make(*copies(model, optimizer, replicate), 1) as engine:
+        with trial(model, optimizer) as own, make(model, own, 1) as engine:
             while engine.plan is None:
                 engine.step(smaller)
             return Smaller(half, engine.plan.profile.peak)

@@ -59,13 +59,13 @@ class Wavelet:
         waves: How many microbatches may overlap, from 1 to 64. ``waves=1`` alone is the plain loop, bit for bit.
             Under an asynchronous rule ``"auto"`` times one and two waves; otherwise it means 2.
         update: The update rule. None takes the rule of a plan or a loaded state, and otherwise means ``"synchronous"``.
-            The asynchronous rules train one replica per wave: ``"predicted"`` (waves continue from a prediction of the
+            Asynchronous rules give each wave its own weights: ``"predicted"`` (waves continue from a prediction of the
             next weights), ``"neighbour"`` (the paper's rule: each wave steps with the mean of the last ``waves``
             gradients) and ``"delayed"`` (each gradient is computed at weights that are ``waves - 1`` updates old).
         accumulate: The number of batches per update in `step`, which takes the mean over all their samples.
         microbatches: The number of microbatches per batch, or ``"auto"``. By default batches stay whole unless a budget
             needs microbatches, and 1 keeps them whole even then. A number splits even if the check finds that the loss
-            couples its samples, with a warning. Under an asynchronous rule, 1 also gives staggered replicas, in which
+            couples its samples, with a warning. Under an asynchronous rule, 1 also gives staggered waves, in which
             each forward overlaps another wave's backward.
         trim: Whether padding may be left out. Microbatches that cannot skip it have it removed, if the check shows that
             the gradient stays the same.
@@ -92,12 +92,11 @@ class Wavelet:
         autocast: The autocast dtype for the forward, such as ``torch.bfloat16``.
         grad_scaler: A ``torch.amp.GradScaler`` for fp16.
         scheduler: A learning-rate scheduler of ``optimizer``, which `step` advances once per update.
-        after_update: Called with the model after each update of `step`. Under an asynchronous rule it gets a replica,
-            and may run on a wave's thread.
+        after_update: Called with the model after each update of `step`. Under an asynchronous rule it may run on a
+            wave's thread, and the model then has that wave's weights.
         compile: Whether to compile the model's forward.
         streams: On CUDA, ``"separate"`` gives each wave a stream of its own, in `step_many`, in `backward_many` and
             under an asynchronous rule. With ``"auto"`` or ``"shared"``, all waves use the caller's stream.
-        replicate: Builds a fresh model, for asynchronous rules on a model that ``copy.deepcopy`` cannot copy.
         timeout: The number of seconds without progress after which a wait raises `NoProgressError`.
         budget: A bound on memory: bytes such as ``"2GiB"``, ``"auto"`` for what is free, or a multiple of one wave's
             step memory such as ``"1.25x"``.
@@ -143,7 +142,6 @@ class Wavelet:
         after_update: Callable[[nn.Module], object] | None = None,
         compile: bool = False,
         streams: str = "auto",
-        replicate: Callable[[], nn.Module] | None = None,
         timeout: float = 300.0,
         budget: str | int | None = None,
         plan: Plan | None = None,
@@ -151,7 +149,7 @@ class Wavelet:
         exchange: Choice | Alone | str | None = None,
     ) -> None:
         optimizer = together(optimizer)
-        validation.check_objects(model, optimizer, loss, scheduler, grad_scaler, after_update, replicate)
+        validation.check_objects(model, optimizer, loss, scheduler, grad_scaler, after_update)
         check_streams(streams)
         tuning = Tuning.of(
             {
@@ -197,9 +195,9 @@ class Wavelet:
                     "waves": not in_place and waves == "auto" and waves,
                 }
                 if not in_place:
-                    from wavelet.engine.asynchronous.validation import check_sharded_replicas
+                    from wavelet.engine.asynchronous.validation import check_sharded_model
 
-                    check_sharded_replicas(model, waves)
+                    check_sharded_model(model, waves)
                 validation.check_sharded(None if asks_only_for_overlap(overlapping) else exchange, unsupported)
             elif is_tensor_parallel(model):
                 is_bounded = budget is not None or plan is not None
@@ -217,7 +215,6 @@ class Wavelet:
                 after_update,
                 compile,
                 streams,
-                replicate,
                 timeout,
                 _memory_request(model, waves, budget, planned, blocks),
                 check_exchange(
@@ -239,10 +236,10 @@ class Wavelet:
             if in_place:
                 return SynchronousRuntime(model, optimizer, scheduler, options, 2 if waves == "auto" else waves)
 
-            from wavelet.engine.asynchronous.runtime import ReplicaRuntime
+            from wavelet.engine.asynchronous.runtime import AsynchronousRuntime
             from wavelet.engine.autotune import choose_waves
 
-            return ReplicaRuntime(model, optimizer, scheduler, options, choose_waves if waves == "auto" else waves)
+            return AsynchronousRuntime(model, optimizer, scheduler, options, choose_waves if waves == "auto" else waves)
 
         self._given, self._make_runtime = (update, accumulate, waves), make_runtime
         self.runtime = make_runtime("synchronous" if update is None else update, accumulate, waves)

@@ -27,7 +27,7 @@ from wavelet.waves.schedules import Schedule
 with needing(__name__, "wavelet-train[accelerate]"):
     from accelerate import Accelerator
 
-    from wavelet.integrations.asynchronous.accelerate import AsynchronousLoop
+    from wavelet.integrations.accelerate_waves import AsynchronousLoop
 
 _OF_THE_FORWARD = ("budget", "plan", "blocks", "autocast", "compile")
 """Options that need the engine to run the forward."""

@@ -85,7 +85,7 @@ class Run:
             self._is_saving = False
 
     def _add_state(self, optimizer: Optimizer, state: dict[str, Any]) -> dict[str, Any] | None:
-        if optimizer is not self.optimizer or self._is_saving:  # the replicas' optimizers have the same hooks
+        if optimizer is not self.optimizer or self._is_saving:  # the waves' optimizers have the same hooks
             return None
         # With ``waves="auto"`` the number is 0 until the first batch, and Accelerate calls state_dict() before that.
         if not self.engine.waves:

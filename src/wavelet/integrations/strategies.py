@@ -19,11 +19,11 @@ from wavelet._utils.attributes import replaced_attributes
 from wavelet._utils.signatures import signature_of
 from wavelet.engine import Wavelet
 from wavelet.engine.common.step import FinishedStep, Step
-from wavelet.integrations.asynchronous.lightning import AsynchronousLightningSteps
 from wavelet.integrations.ddp import DDP_DEFAULTS, Buffers, keeping, obstacle_in, with_timeout
 from wavelet.integrations.evaluation import OPTION, TrainerEvaluation
 from wavelet.integrations.lightning_cli import declare_options
 from wavelet.integrations.lightning_steps import LightningSteps, has_users_method
+from wavelet.integrations.lightning_waves import AsynchronousLightningSteps
 from wavelet.integrations.run import NAME, Run
 from wavelet.integrations.schedule_log import ScheduleLog
 from wavelet.integrations.tools import (

@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 
 from wavelet._utils._torch.collectives import has_other_ranks
 from wavelet.engine import Wavelet
-from wavelet.engine.asynchronous.runtime import ReplicaRuntime
+from wavelet.engine.asynchronous.runtime import AsynchronousRuntime
 from wavelet.integrations.launcher.wrapping import warn_of_budget
 
 
@@ -128,10 +128,10 @@ def with_trainable_parameter(model: nn.Module) -> Iterator[None]:
         yield
 
 
-def is_check_copy(engine: Wavelet, model: nn.Module) -> bool:
-    """Whether ``model`` is a copy on which an asynchronous engine only examines the loss, and does not train."""
-    assert isinstance(engine.runtime, ReplicaRuntime)
-    return not engine.runtime.trains(model)
+def is_trying(engine: Wavelet) -> bool:
+    """Whether an asynchronous engine calls the loss only to examine or to time it, and does not train."""
+    assert isinstance(engine.runtime, AsynchronousRuntime)
+    return not engine.runtime.is_training
 
 
 def end(engine: Wavelet, error: BaseException | None = None) -> None:

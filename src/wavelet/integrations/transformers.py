@@ -33,8 +33,8 @@ with needing(__name__, "wavelet-train[transformers]"):
     from accelerate.optimizer import AcceleratedOptimizer
     from transformers import Trainer
 
-    from wavelet.integrations.asynchronous.transformers import AsynchronousTrainerSteps
     from wavelet.integrations.trainer_steps import TrainerSteps
+    from wavelet.integrations.trainer_waves import AsynchronousTrainerSteps
 
 _TOLD = {
     "accumulate": "set gradient_accumulation_steps in TrainingArguments",

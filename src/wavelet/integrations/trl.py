@@ -34,15 +34,6 @@ def is_a(trainer: Any, *names: str) -> bool:
     return any(base.__module__.startswith("trl.") and base.__name__ in names for base in type(trainer).__mro__)
 
 
-def switches_adapters(trainer: Any) -> bool:
-    """Whether the loss turns the adapters off to get its reference model. The adapters are frozen while off."""
-    return (
-        is_a(trainer, "DPOTrainer", "KTOTrainer")
-        and trainer.ref_model is None
-        and not trainer.args.precompute_ref_log_probs
-    )
-
-
 def has_pairs(trainer: Any) -> bool:
     """Whether batches hold all chosen answers, followed by all rejected ones."""
     return is_a(trainer, "DPOTrainer", "RewardTrainer")

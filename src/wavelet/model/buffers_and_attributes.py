@@ -1,14 +1,7 @@
-"""Reads, copies and restores a model's buffers and plain attributes, of which every replica has its own.
+"""Reads, copies and restores a model's buffers and plain attributes."""
 
-What the user changes in the model reaches each wave before its next forward. What a forward changes, such as running
-statistics or a counter of steps, passes to the next forward, as both run in the same thread.
-"""
-
-import operator
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from enum import Enum
-from functools import partial
-from types import BuiltinFunctionType, FunctionType, NoneType
+from types import NoneType
 from typing import Any
 
 import numpy
@@ -73,7 +66,12 @@ class BufferSlots:
 
     def save(self, values: list[Tensor | None]) -> None:
         """Write the buffers into ``values``, in place where they fit."""
-        _transfer(values, self.values(), values.__setitem__)
+        save_buffers(self.values(), values)
+
+
+def save_buffers(buffers: Values, values: list[Tensor | None]) -> None:
+    """Write some buffers into ``values``, in place where they fit."""
+    _transfer(values, buffers, values.__setitem__)
 
 
 @torch.no_grad()
@@ -111,7 +109,6 @@ Slot = tuple[int, str]
 
 OF_EVERY_MODULE = frozenset(vars(nn.Module()))
 _SIMPLE = (bool, int, float, str, NoneType, numpy.generic)
-_SHARED = (Enum, FunctionType, BuiltinFunctionType, partial)
 
 
 ABSENT = object()
@@ -123,17 +120,13 @@ def is_simple(value: Any) -> bool:
     return isinstance(value, _SIMPLE) or (type(value) is tuple and all(map(is_simple, value)))
 
 
-def _is_shared(value: Any) -> bool:
-    return isinstance(value, _SHARED) or is_simple(value)
-
-
 def attributes_of(modules: Sequence[nn.Module]) -> dict[Slot, Any]:
-    """Return the attributes that all replicas may share: simple values, enums and functions."""
+    """Return the attributes that hold simple values."""
     return {
         (index, name): value
         for index, module in enumerate(modules)
         for name, value in vars(module).items()
-        if name not in OF_EVERY_MODULE and _is_shared(value)
+        if name not in OF_EVERY_MODULE and is_simple(value)
     }
 
 
@@ -146,72 +139,26 @@ def write(values: Mapping[Slot, Any], modules: Sequence[nn.Module]) -> None:
             vars(modules[index])[name] = value
 
 
-class Attributes:
-    """Tracks the plain attributes of the user's modules.
-
-    An attribute that the user assigns is collected in ``changed``, to be written to the replicas. An attribute that the
-    forward assigns, such as a counter of steps, is *passed on*: it is copied from the replica to the user's modules
-    after each forward, and so reaches the next forward on any replica.
+class AssignedAttributes:
+    """The plain attributes that forwards are known to assign, such as a count of steps, which a state saves.
 
     Args:
-        modules: The user's modules, in the order of ``model.modules()``.
+        modules: The modules, in the order of ``model.modules()``.
     """
 
     def __init__(self, modules: Sequence[nn.Module]) -> None:
         self._modules = modules
-        self._seen: list[Any]
-        self._set_slots(attributes_of(modules))
-        self._num_attributes = self._count()
-        self._passed_on: list[Slot] = []
-        self.changed: dict[Slot, Any] = {}
-        """The attributes that the user has changed, with their new values."""
-        self.num_changes = 0
+        self._slots: list[Slot] = []
 
-    def look(self) -> None:
-        """Note what the user has changed since the last look."""
-        now = self._read()
-        if any(map(operator.is_not, now, self._seen)):
-            changed = zip(self._slots, self._seen, now, strict=True)
-            # A tensor put there later would be shared.
-            self.changed |= {slot: new for slot, old, new in changed if new is not old and _is_shared(new)}
-            self._seen = now
-            self.num_changes += 1
+    def add(self, slots: Iterable[Slot]) -> None:
+        """Note further attributes."""
+        self._slots = sorted({*self._slots, *slots})
 
-    def look_for_new(self) -> None:
-        """Also track the attributes added since the model was copied, as by ``gradient_checkpointing_enable()``."""
-        if self._count() != self._num_attributes:
-            self._num_attributes = self._count()
-            new = attributes_of(self._modules).keys() - {*self._slots, *self._passed_on}
-            seen = self._seen
-            self._set_slots([*self._slots, *sorted(new)])
-            self._seen = [*seen, *[None] * len(new)]
+    def values(self) -> dict[Slot, Any]:
+        """Return the attributes as the next forward will find them."""
+        return {(index, name): vars(self._modules[index]).get(name, ABSENT) for index, name in self._slots}
 
-    def pass_on(self, slots: Iterable[Slot]) -> None:
-        """From now on, carry these attributes over from each forward to the next."""
-        self._passed_on = sorted({*self._passed_on, *slots})
-        self._set_slots(slot for slot in self._slots if slot not in self._passed_on)
-
-    def passed_on(self) -> dict[Slot, Any]:
-        """Return the carried-over attributes, as the next forward will find them."""
-        return {(index, name): vars(self._modules[index]).get(name, ABSENT) for index, name in self._passed_on}
-
-    def left_by(self, modules: Sequence[nn.Module]) -> None:
-        """After a forward in a replica's ``modules``, copy the carried-over attributes to the user's modules."""
-        left = {(index, name): vars(modules[index]).get(name, ABSENT) for index, name in self._passed_on}
-        write(left, self._modules)
-
-    def load(self, passed_on: dict[Slot, Any]) -> None:
-        """Restore what `passed_on` returned."""
-        self.pass_on(passed_on)
-        write(passed_on, self._modules)
-
-    def _set_slots(self, slots: Iterable[Slot]) -> None:
-        self._slots = list(slots)
-        self._places = [(vars(self._modules[index]), name) for index, name in self._slots]  # read before each forward
-        self._seen = self._read()
-
-    def _read(self) -> list[Any]:
-        return [holder.get(name) for holder, name in self._places]
-
-    def _count(self) -> int:
-        return sum(map(len, map(vars, self._modules)))
+    def load(self, values: dict[Slot, Any]) -> None:
+        """Restore what `values` returned."""
+        self.add(values)
+        write(values, self._modules)

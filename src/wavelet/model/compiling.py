@@ -8,9 +8,9 @@ from typing import Any
 import torch
 from torch import nn
 
-from wavelet._utils._torch.compiler import compile_as, is_compiled, is_itself_compiled, refuse_graphs
+from wavelet._utils._torch.compiler import is_compiled, is_itself_compiled, refuse_graphs
 
-__all__ = ["are_any_compiled", "compile_as", "compiled_forward", "has_compiled_parts", "is_compiled", "refuse_graphs"]
+__all__ = ["are_any_compiled", "compiled_forward", "has_compiled_parts", "is_compiled", "refuse_graphs"]
 
 _numbers: dict[Any, int] = {}
 _codes: dict[int, CodeType] = {}
@@ -29,12 +29,10 @@ def are_any_compiled(modules: Iterable[nn.Module]) -> bool:
 def compiled_forward(model: nn.Module, *, release_lock: bool) -> Any:
     """Return the forward of ``model``, compiled as a whole.
 
-    The forward is wrapped in a function of ours. Models of the same structure, such as replicas, share its code object,
-    and so the compiled code. Other models get their own, since the compiler gives up on a code object after eight
-    versions.
+    The forward is wrapped in a function of ours. Models of the same structure share its code object, and so the
+    compiled code. Other models get their own, since the compiler gives up on a code object after eight versions.
 
     Args:
-        model: The user's model, or a replica.
         release_lock: Whether compiled code runs without the GIL, so that the waves can overlap. On the CPU the default
             Python wrapper holds the GIL through each kernel, and the C++ wrapper does not.
     """

@@ -3,13 +3,15 @@
 import copy
 import functools
 import math
-from collections.abc import Callable, Iterable
+import threading
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, ClassVar
 
 import torch
 from torch import Tensor, nn
 
-from wavelet._utils._torch.tensors import without_subclass_overrides
+from wavelet._utils._torch.tensors import tree_leaves, tree_map_only, without_subclass_overrides
 from wavelet.model.module_contents import Withheld
 
 _DATA_ATTRIBUTES = frozenset({"data", "T", "mT", "H", "mH", "real", "imag"})
@@ -35,6 +37,11 @@ class _Guarded(Withheld):
     def __torch_function__(
         cls, function: Any, types: Any, arguments: tuple[Any, ...] = (), named: dict[str, Any] | None = None
     ) -> Any:
+        if substitutes := cls.guard.substitutes.get(threading.get_ident()):
+            arguments, named = tree_map_only(_Guarded, lambda used: substitutes.get(id(used), used), (arguments, named))
+            left = (leaf for leaf in tree_leaves((arguments, named)) if isinstance(leaf, _Guarded))
+            if not any(leaf.guard is cls.guard for leaf in left):
+                return function(*arguments, **(named or {}))
         if _is_metadata_access(function):
             with without_subclass_overrides():
                 return function(*arguments, **(named or {}))
@@ -68,6 +75,7 @@ class Guard:
     def __init__(self, newest: Callable[[Any], object], *, marker: type | None = None) -> None:
         self._mixins = (_Guarded,) if marker is None else (_Guarded, marker)
         self.newest = newest
+        self.substitutes: dict[int, Mapping[int, Tensor]] = {}  # by thread
         self._classes: dict[type, type] = {}
         self._before: dict[int, tuple[Tensor, type, Tensor]] = {}
 
@@ -75,6 +83,17 @@ class Guard:
     def is_raised(self) -> bool:
         """Whether the guard is active."""
         return bool(self._before)
+
+    @contextmanager
+    def substituting(self, substitutes: Mapping[int, Tensor]) -> Iterator[None]:
+        """Let this thread's functions use other tensors in the place of the guarded ones, whose ids are the keys."""
+        thread = threading.get_ident()
+        outer = self.substitutes.get(thread, {})
+        self.substitutes[thread] = substitutes
+        try:
+            yield
+        finally:
+            self.substitutes[thread] = outer
 
     def call(self, function: Any, arguments: tuple[Any, ...], named: dict[str, Any]) -> Any:
         """Run a function that needs the elements of a guarded tensor."""

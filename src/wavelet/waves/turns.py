@@ -86,14 +86,12 @@ class Turns:
             if self.lost(number()):
                 raise Stopped
 
-    def wait(self, ready: Callable[[], bool], describe: Callable[[], str] = str, *, casting: bool = False) -> None:
+    def wait(self, ready: Callable[[], bool], describe: Callable[[], str] = str) -> None:
         """Wait until ``ready()`` or until something has failed.
 
         Args:
             ready: The condition to wait for.
             describe: Returns a description of the condition for the error message.
-            casting: Whether the caller is inside an autocast, which matters only to a subclass that lets waves
-                recompute activations during the wait.
 
         Raises:
             NoProgressError: No thread has made progress for ``timeout`` seconds.

@@ -1,4 +1,4 @@
-"""Counters in plain attributes pass from one forward to the next, and the user's changes reach every replica."""
+"""Counters in plain attributes pass from one forward to the next, and the user's changes reach every wave."""
 
 import enum
 
@@ -10,7 +10,7 @@ from transformers import GPT2Config, GPT2LMHeadModel
 import wavelet
 from tests.support.models import batches, loss
 
-pytestmark = pytest.mark.usefixtures("on_replicas")
+pytestmark = pytest.mark.usefixtures("asynchronous_rule")
 
 
 class Warming(nn.Module):
@@ -288,14 +288,14 @@ class Cached(nn.Module):
         return self.hooks[0](self.layer(x)) * self.table[: len(x)]
 
 
-def test_attributes_that_describe_a_replicas_own_state_are_not_shared():
+def test_attributes_that_describe_other_state_stay_with_it():
     with engine_of(Cached()) as engine:
         for batch in batches(4):
             engine.step(batch)
 
 
 def test_a_model_that_sets_up_its_hooks_in_the_first_forward():
-    """Each replica's outputs are whole."""
+    """Each wave's outputs are whole."""
     model = GPT2LMHeadModel(GPT2Config(vocab_size=9, n_positions=4, n_embd=8, n_layer=2, n_head=1))
     tokens = torch.arange(4)[None]
 

@@ -13,7 +13,7 @@ from wavelet.waves.memory.search import best_interlock
 
 from .ledger import Block, Ledger
 
-pytestmark = pytest.mark.usefixtures("on_replicas")
+pytestmark = pytest.mark.usefixtures("asynchronous_rule")
 
 KIB = 1024
 RULES = ["predicted", "synchronous", "neighbour", "delayed"]
@@ -115,8 +115,8 @@ def test_the_plan_exists_after_2k_plus_2_batches(update, waves, accumulate):
 
 
 def test_resting_bytes_are_what_the_engine_holds_at_most():
-    """Counted by hand for Adam: replicas, two moments and a step each, gradients, buffers."""
-    for update, replicas, states, gradients in (("neighbour", 2, 2, 1), ("synchronous", 1, 1, 1), ("delayed", 2, 1, 0)):
+    """Counted by hand for Adam: waves, two moments and a step each, gradients, buffers."""
+    for update, waves, states, gradients in (("neighbour", 2, 2, 1), ("synchronous", 1, 1, 1), ("delayed", 2, 1, 0)):
         model = conv()
         optimizer = torch.optim.Adam(model.parameters())
         with wavelet.Wavelet(model, optimizer, loss, budget="2x", update=update) as engine:
@@ -125,7 +125,7 @@ def test_resting_bytes_are_what_the_engine_holds_at_most():
         parameters = sum(p.nbytes for p in model.parameters())
         steps = 4 * len(list(model.parameters()))
         buffers = sum(b.nbytes for b in model.buffers())
-        expected = replicas * parameters + states * (2 * parameters + steps) + gradients * parameters + 4 * buffers
+        expected = waves * parameters + states * (2 * parameters + steps) + gradients * parameters + 4 * buffers
         assert engine.plan.resting_bytes == expected
 
 
@@ -422,34 +422,6 @@ def test_an_interruption_while_auto_measures_ends_the_engine(monkeypatch):
         engine.step(batches(1, image=True)[0])
 
 
-def test_a_forward_that_fails_while_it_is_profiled_leaves_the_replica_unchanged():
-    fails = False
-
-    def failing(model, batch):
-        if fails:
-            raise KeyError("the user's own")
-        return loss(model, batch)
-
-    def forwards():
-        return [vars(module).get("forward") for wave in engine.runtime._waves.waves for module in wave.replica.modules]
-
-    model = mlp()
-    with wavelet.Wavelet(model, sgd(model), failing, budget="1.5x") as engine:
-        for batch in batches(6):
-            if engine.plan is None:
-                before = [
-                    vars(module).get("forward")
-                    for wave in engine.runtime._waves.waves
-                    for module in wave.replica.modules
-                ]
-                fails = True
-                with pytest.raises(KeyError):
-                    engine.step(batch)
-                fails = False
-                assert forwards() == before
-            engine.step(batch)
-
-
 def test_memory_outside_the_budget_is_warned_of_once(monkeypatch):
     monkeypatch.setattr("wavelet.engine.asynchronous.memory.allocator_in_use", lambda: "glibc")
     memory._warn_of_glibc.cache_clear()
@@ -460,3 +432,19 @@ def test_memory_outside_the_budget_is_warned_of_once(monkeypatch):
                     engine.step(batch)
     assert sum("glibc" in str(warning.message) for warning in caught) == 1
     assert caught[0].filename == __file__
+
+
+def test_a_forward_that_fails_while_it_is_profiled_leaves_the_model_unchanged():
+    def failing(model, batch):
+        if batch is None:
+            raise KeyError("the user's own")
+        return loss(model, batch)
+
+    model = mlp()
+    with wavelet.Wavelet(model, sgd(model), failing, budget="1.5x", update="neighbour") as engine:
+        for batch in batches(8):
+            if engine.plan is None:
+                with pytest.raises(KeyError):
+                    engine.step(None)
+            engine.step(batch)
+            assert not any("forward" in vars(module) for module in model.modules())

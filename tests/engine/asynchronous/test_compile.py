@@ -1,4 +1,4 @@
-"""Compiled replicas, and models that the user compiled: the same training, and no replica calls the original."""
+"""Compiled waves, and models that the user compiled: the same training."""
 
 import time
 
@@ -10,7 +10,7 @@ from torch._dynamo import eval_frame
 import wavelet
 from tests.support import oracle
 from tests.support.models import batches, loss, mlp, trained_weights
-from wavelet.engine.asynchronous.replica import check_model
+from wavelet.engine.asynchronous.model_checks import check_model
 
 RULES = ["predicted", "neighbour"]
 each_rule = pytest.mark.parametrize("rule", RULES)
@@ -88,13 +88,13 @@ def check(build, rule, *, data=None, compiled=None, **options):
 @pytest.mark.ci_cases("*neighbour*")
 @pytest.mark.parametrize("backend", ["eager", "aot_eager"])
 @each_rule
-def test_compiled_replicas(rule, backend, monkeypatch):
+def test_compiled_waves(rule, backend, monkeypatch):
     use(monkeypatch, backend)
     check(small, rule, compile=True)
 
 
 @pytest.mark.only_in_test_all("the same runs with quicker backends")
-def test_compiled_replicas_by_the_default_compiler():
+def test_compiled_waves_by_the_default_compiler():
     check(small, "neighbour", compile=True)
 
 
@@ -117,7 +117,7 @@ def test_many_different_models_are_all_compiled(compiler, monkeypatch):
 
 
 @pytest.mark.parametrize(("waves", "options"), [(1, None), (2, {"cpp_wrapper": True})])
-@pytest.mark.usefixtures("on_replicas")
+@pytest.mark.usefixtures("asynchronous_rule")
 def test_compiled_code_of_several_waves_runs_without_the_interpreters_lock(waves, options, monkeypatch):
     """Or a forward would stop every backward beside it."""
     asked = []

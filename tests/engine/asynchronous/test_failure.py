@@ -23,7 +23,7 @@ from wavelet.waves import turns
 
 from .user_changes import each_rule
 
-pytestmark = pytest.mark.usefixtures("on_replicas")
+pytestmark = pytest.mark.usefixtures("asynchronous_rule")
 
 
 class Boom(Exception):

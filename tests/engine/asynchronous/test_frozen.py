@@ -1,4 +1,4 @@
-"""The replicas share frozen weights until they are trained, and ``after_update`` runs after each update."""
+"""The waves share frozen weights until they are trained, and ``after_update`` runs after each update."""
 
 import random
 import time
@@ -14,7 +14,7 @@ from tests.support import models, oracle
 
 from .user_changes import momentum
 
-pytestmark = pytest.mark.usefixtures("on_replicas")
+pytestmark = pytest.mark.usefixtures("asynchronous_rule")
 
 
 def sgd(model):
@@ -34,7 +34,7 @@ def storages(engine):
 
 @pytest.mark.parametrize("update", ["predicted", "neighbour", "delayed"])
 def test_frozen_weights_are_shared_until_they_are_trained(update):
-    """Bitwise as with a copy for each wave, which `replicate` does not change."""
+    """Bitwise as with a copy for each wave."""
     found = []
     for shares in (True, False):
         model = adapted()
@@ -88,8 +88,8 @@ def test_what_the_user_writes_into_a_frozen_weight_reaches_all_waves():
         for batch in models.batches(3):
             engine.step(batch)
         engine.drain()
-        for replica in (wave.replica.model for wave in engine.runtime._waves.waves):
-            assert torch.equal(replica[0].weight, torch.full_like(replica[0].weight, 0.5))
+        for weight in (wave.tensors.parameters[0] for wave in engine.runtime._waves.waves):
+            assert torch.equal(weight, torch.full_like(weight, 0.5))
 
 
 def test_a_plan_counts_them_once_until_they_are_trained():
@@ -107,7 +107,7 @@ def test_a_plan_counts_them_once_until_they_are_trained():
             found.append(engine.plan.resting_bytes)
     num_bytes = sum(parameter.nbytes for parameter in model[0].parameters())
     trained, _, frozen, freed = found
-    assert frozen == trained - 2 * num_bytes  # one replica's, and its gradient in the round's sum
+    assert frozen == trained - 2 * num_bytes  # one wave's, and its gradient in the round's sum
     assert freed == trained
 
 

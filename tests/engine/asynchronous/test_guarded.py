@@ -16,7 +16,7 @@ from tests.support.timing import Delays
 
 from .user_changes import EngineTrainer, adam, each_rule, small
 
-pytestmark = pytest.mark.usefixtures("on_replicas")
+pytestmark = pytest.mark.usefixtures("asynchronous_rule")
 
 
 def evaluated(trainer, data):

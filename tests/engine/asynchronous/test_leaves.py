@@ -7,7 +7,7 @@ from torch import nn
 import wavelet
 from tests.support.models import batches, loss, mlp
 
-pytestmark = pytest.mark.usefixtures("on_replicas")
+pytestmark = pytest.mark.usefixtures("asynchronous_rule")
 
 
 def engine_with(loss_function, **options):

@@ -16,7 +16,7 @@ from wavelet.engine.asynchronous.optimizer import OptimizerCopy
 
 from .optimizers import compare, each_rule, small
 
-pytestmark = pytest.mark.usefixtures("on_replicas")
+pytestmark = pytest.mark.usefixtures("asynchronous_rule")
 
 
 def groups(parameters):

@@ -20,7 +20,7 @@ from wavelet.microbatches.merging import joined
 
 from .user_changes import small
 
-pytestmark = pytest.mark.usefixtures("on_replicas")
+pytestmark = pytest.mark.usefixtures("asynchronous_rule")
 
 X, Y = torch.arange(10.0).view(5, 2), torch.arange(5)
 

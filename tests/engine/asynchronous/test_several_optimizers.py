@@ -116,7 +116,7 @@ def test_invalid_optimizer_lists_are_refused():
             wavelet.Wavelet(model, optimizers, loss)
 
 
-@pytest.mark.usefixtures("on_replicas")
+@pytest.mark.usefixtures("asynchronous_rule")
 def test_a_group_added_to_one_of_them_is_refused_and_no_work_is_lost():
     model = small()
     first, second = pair(model.parameters())

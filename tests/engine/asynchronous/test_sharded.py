@@ -49,7 +49,7 @@ def weights(model):
 
 
 def engine_of(model, optimizer, **options):
-    return wavelet.Wavelet(model, optimizer, loss, replicate=sharded, resync=None, **options)
+    return wavelet.Wavelet(model, optimizer, loss, resync=None, **options)
 
 
 def equals_one_rank_with_all_samples(rank, size):
@@ -120,7 +120,7 @@ def goes_on_bitwise(rank, size, folder):
         model = sharded(0.2)
         optimizer = adamw(model)
         torch.manual_seed(rank)
-        made = wavelet.Wavelet(model, optimizer, loss, replicate=lambda: sharded(0.2))
+        made = wavelet.Wavelet(model, optimizer, loss)
         return model, optimizer, made
 
     model, optimizer, engine = make()
@@ -162,7 +162,7 @@ def counts_tokens_of_all_ranks(rank, size):
     for each in (*masks[0], *masks[1]):
         each[0] = each[4] = 1.0
     model, alone = sharded(), whole()
-    with wavelet.Wavelet(model, adamw(model), counted, replicate=sharded) as engine:
+    with wavelet.Wavelet(model, adamw(model), counted) as engine:
         for batch in zip(batches(rank, 10), masks[rank], strict=True):
             engine.step(batch)
     with wavelet.Wavelet(alone, adamw(alone), counted, exchange=Alone()) as engine:
@@ -200,50 +200,31 @@ def refuses_ranks_that_train_other_weights(rank, size):
 
     model = fully_shard(Heads())
     with pytest.raises(ValueError, match="the ranks have trained different parameters of a sharded model"):
-        with wavelet.Wavelet(model, adamw(model), loss, replicate=lambda: fully_shard(Heads())) as engine:
+        with wavelet.Wavelet(model, adamw(model), loss) as engine:
             for batch in batches(rank):
                 engine.step(batch)
     dist.barrier()
-
-
-def fails_where_ranks_use_other_blocks(rank, size):
-    """Which FSDP2 would mix up."""
-
-    def heads():
-        torch.manual_seed(0)
-        model = nn.Sequential(nn.Linear(9, 9), nn.Linear(9, 9))
-        for block in model:
-            fully_shard(block)
-        return fully_shard(model)
-
-    model = heads()
-    with pytest.raises(wavelet.ExchangeError, match="did not use the same block of the sharded model in time"):
-        with wavelet.Wavelet(
-            model, adamw(model), lambda model, batch: loss(model[rank], batch), replicate=heads, timeout=2
-        ) as engine:
-            engine.step(batches(rank)[0])
 
 
 def refuses(rank, size):
     partly = whole()
     fully_shard(partly[1])
     with pytest.raises(ValueError, match="call fully_shard on the whole model too"):
-        wavelet.Wavelet(partly, adamw(partly), loss, replicate=sharded)
+        wavelet.Wavelet(partly, adamw(partly), loss)
     model = sharded()
     for options, message in (
-        ({"replicate": None}, "replicate="),
         ({"exchange": LocalSGD(2)}, "leave exchange out"),
         ({"budget": "1x"}, "budget='1x' is not supported for sharded models"),
         ({"waves": "auto"}, "waves='auto' is not supported"),
     ):
         with pytest.raises(ValueError, match=message):
-            wavelet.Wavelet(model, adamw(model), loss, **{"replicate": sharded, **options})
+            wavelet.Wavelet(model, adamw(model), loss, **options)
 
 
 def _each(rank, size, folder):
     """One after the other, in processes that start once."""
     equals_ranks_that_hold_it_whole(rank, size)
-    for rule in ("synchronous", "predicted"):  # the refusals below are those of replicas
+    for rule in ("synchronous", "predicted"):  # the refusals below are those of an asynchronous rule
         wavelet.Wavelet.__init__.__kwdefaults__["update"] = rule
         equals_one_rank_with_all_samples(rank, size)
         the_users_objects_are_the_newest(rank, size)
@@ -253,7 +234,6 @@ def _each(rank, size, folder):
     refuses(rank, size)
     dist.barrier()
     refuses_ranks_that_train_other_weights(rank, size)
-    fails_where_ranks_use_other_blocks(rank, size)
 
 
 @pytest.mark.only_in_test_all("the same runs on two ranks")

@@ -32,7 +32,7 @@ def train_on_rank(rank, size, update, options):
 def test_two_ranks_train_a_sparse_table_as_the_oracle_trains_a_dense_one(update):
     dense = text_model(sparse=False)
     cases = [(update, {}), (update, {"microbatches": 1}), (update, {"accumulate": 2})]
-    if update == "neighbour":  # Averaging the replicas includes their sparse momentum.
+    if update == "neighbour":  # Averaging the waves includes their sparse momentum.
         cases.append((update, {"resync": 1}))
     for (_, options), results in zip(cases, ranks.run_all(train_on_rank, 2, cases), strict=True):
         (weights, schedules), (other_weights, _) = results

@@ -15,7 +15,7 @@ from tests.support.models import batches
 from .test_parts import first_update, of_tokens
 from .user_changes import small
 
-pytestmark = pytest.mark.usefixtures("on_replicas")
+pytestmark = pytest.mark.usefixtures("asynchronous_rule")
 
 CLASS_WEIGHTS = torch.tensor([1.0, 20.0, 1.0, 1.0])
 
@@ -77,7 +77,7 @@ def test_a_sum_is_refused_also_of_a_model_that_is_to_be_compiled_and_built_anew(
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     with (
         pytest.raises(ValueError, match="the loss is a sum over the samples"),
-        wavelet.Wavelet(model, optimizer, summed, compile=True, replicate=small) as engine,
+        wavelet.Wavelet(model, optimizer, summed, compile=True) as engine,
     ):
         engine.step(batches(1, size=16)[0])
 

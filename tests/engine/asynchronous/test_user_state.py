@@ -25,7 +25,7 @@ from .user_changes import (
 )
 
 pytestmark = [
-    pytest.mark.usefixtures("on_replicas"),
+    pytest.mark.usefixtures("asynchronous_rule"),
     pytest.mark.filterwarnings("ignore:.* are in no group of the optimizer:UserWarning"),
 ]
 

@@ -23,7 +23,7 @@ from wavelet.exchange import (
 )
 
 
-@pytest.mark.usefixtures("on_replicas")
+@pytest.mark.usefixtures("asynchronous_rule")
 def test_what_has_no_meaning_is_refused_by_name(tmp_path):
     with pytest.raises(ValueError, match="LocalSGD needs"):
         LocalSGD(4)

@@ -12,7 +12,6 @@ from torch.utils import checkpoint
 
 ALLOCATION_EVENT = torch._C._profiler._EventType.Allocation
 is_profiling = torch._C._autograd._profiler_enabled
-StopRecomputationError = checkpoint._StopRecomputationError
 
 
 class ActivationDropped(RuntimeError):
@@ -126,9 +125,16 @@ def after_backward(callback: Callable[[], None]) -> None:
     torch.autograd.Variable._execution_engine.queue_callback(callback)
 
 
-def gradient_hooks(tensor: Tensor) -> list[Any]:
-    """Return the hooks that ``register_hook`` has added."""
-    return list((tensor._backward_hooks or {}).values())
+def copy_gradient_hooks(source: Tensor, target: Tensor) -> None:
+    """Give a leaf the gradient hooks and the post-accumulate hooks of another."""
+    if not has_gradient_hooks(source):
+        return
+    target.requires_grad_(True)  # a frozen weight accepts no hook
+    for hook in (source._backward_hooks or {}).values():
+        target.register_hook(hook)  # type: ignore[no-untyped-call]
+    for hook in (source._post_accumulate_grad_hooks or {}).values():
+        target.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]
+    target.requires_grad_(source.requires_grad)
 
 
 def has_gradient_hooks(tensor: Tensor) -> bool:

@@ -142,19 +142,3 @@ def _contexts(function: Any) -> list[Any]:
     """Return the Dynamo contexts in a compiled function's closure, which hold the compiler's settings."""
     cells = [cell.cell_contents for cell in getattr(function, "__closure__", None) or ()]
     return [part for part in cells if isinstance(part, torch._dynamo.eval_frame._TorchDynamoContext)]
-
-
-def compile_as(model: nn.Module, fresh: nn.Module) -> None:
-    """Repeat the ``.compile()`` calls of ``model`` and its submodules on its copy ``fresh``, which has lost them.
-
-    Raises:
-        ValueError: This version of torch does not show how a submodule was compiled.
-    """
-    for (name, old), new in zip(model.named_modules(), fresh.modules(), strict=True):
-        call = old._compiled_call_impl
-        if call is None:
-            continue
-        contexts = _contexts(call)
-        if not contexts:
-            raise ValueError(f"{name or 'the model'!r} was compiled in place by .compile(): use compile=True instead.")
-        new._compiled_call_impl = contexts[0](new._call_impl)

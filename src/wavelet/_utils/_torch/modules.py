@@ -14,6 +14,8 @@ from wavelet._utils._torch.patches import NoticingPatch, lend_attribute
 
 BatchNorm = nn.modules.batchnorm._BatchNorm
 Loss = nn.modules.loss._Loss
+RNN_WEIGHT_LISTS = "_flat_weights", "_flat_weight_refs"
+"""The attributes in which an RNN lists its weights. Its forward renews them if it finds other weights."""
 member_tables = operator.attrgetter("_modules", "_parameters", "_buffers")
 """Returns the dicts that hold a module's children, parameters and buffers."""
 _backward_hook_tables = operator.attrgetter("_backward_hooks", "_backward_pre_hooks")

@@ -15,10 +15,10 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from wavelet._utils._torch.autograd import has_hooks, is_recomputed
+from wavelet._utils._torch.backward_hooks import collecting_hooks
 from wavelet._utils._torch.ddp_calls import noticing_ddp_calls
 from wavelet._utils._torch.lookups import AwaitsUpdate, updating_on_lookup
 from wavelet._utils._torch.placeholders import placeholder
-from wavelet._utils._torch.recomputation import guarding_recomputation
 
 
 class Interface(NamedTuple):
@@ -76,18 +76,11 @@ def _sees_saved_tensor_hooks() -> bool:
     return not has_hooks(plain) and has_hooks(hooked) and is_recomputed(hooked, "other")
 
 
-def _sees_recomputation_begin() -> bool:
-    """Both kinds of checkpoint must look ``fork_rng`` up when they recompute."""
-    calls: list[None] = []
-
-    def count(context: Any, _forks: bool) -> Any:
-        calls.append(None)
-        return context
-
-    with guarding_recomputation(count):
-        for is_reentrant in (False, True):
-            checkpoint(torch.sin, _three(), use_reentrant=is_reentrant, preserve_rng_state=False).backward()
-    return len(calls) == 2
+def _sees_backward_hooks() -> bool:
+    with collecting_hooks() as hooks:
+        result = checkpoint(torch.sin, _three(), use_reentrant=False)
+        result.register_hook(print)
+    return len(hooks) > 1 and print in hooks
 
 
 def _sees_uses_of_weights() -> bool:
@@ -118,5 +111,5 @@ def _sees_ddp_calls() -> bool:
 SECOND_WAVE = (Interface("see whether a backward recomputes activations", _sees_saved_tensor_hooks),)
 SENDING_EARLY = (Interface("notice that the loss calls a DDP module", _sees_ddp_calls),)
 EXACT_WAVES = (Interface("notice each use of a weight", _sees_uses_of_weights),)
-ASYNCHRONOUS_WAVES = (Interface("notice when a recomputation begins", _sees_recomputation_begin),)
+ASYNCHRONOUS_WAVES = (Interface("notice the hooks that a forward leaves", _sees_backward_hooks),)
 """The interfaces that each feature needs."""

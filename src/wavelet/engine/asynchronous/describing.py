@@ -22,10 +22,11 @@ _SECOND_WAVE = Optimization(SECOND_WAVE, is_on=True)
 
 
 class PartSchedule(NamedTuple):
-    """The schedule of one part of a batch, and whether its gradient was already computed on the caller's thread."""
+    """The schedule of one part of a batch, whether a runner has computed it, and why else it was not staggered."""
 
     schedule: Schedule
     is_computed: bool
+    obstacle: str
 
 
 def describe(rule: Schedule, parts: Sequence[PartSchedule], *, has_ranks: bool, is_serialized: bool) -> Schedule:
@@ -36,7 +37,7 @@ def describe(rule: Schedule, parts: Sequence[PartSchedule], *, has_ranks: bool, 
     if not parts:
         return rule
     schedules = [part.schedule for part in parts]
-    overlap = "exchange" if any(part.is_computed for part in parts) else "backward"
+    overlap = "exchange" if any(part.is_computed or part.obstacle for part in parts) else "backward"
     clause = _WHAT_OVERLAPS[overlap]
     if rule.waves == 1:
         overlap, clause = "", ""
@@ -52,6 +53,7 @@ def describe(rule: Schedule, parts: Sequence[PartSchedule], *, has_ranks: bool, 
         second_wave = _SECOND_WAVE._replace(is_on=False, cause=clause) if takes_turns else _SECOND_WAVE
         optimizations = (*(entry for entry in optimizations if entry.name != SECOND_WAVE), second_wave)
     findings = (finding for schedule in schedules for finding in schedule.reason.split("; "))
+    obstacles = (part.obstacle for part in parts)
     return replace(
         rule,
         microbatches=max(rule.microbatches, sum(schedule.microbatches for schedule in schedules)),
@@ -61,5 +63,5 @@ def describe(rule: Schedule, parts: Sequence[PartSchedule], *, has_ranks: bool, 
         rewritten=tuple(sorted({name for schedule in schedules for name in schedule.rewritten})),
         optimizations=optimizations,
         overlap=overlap,
-        reason="; ".join(dict.fromkeys(filter(None, (rule.reason, clause, *findings)))),
+        reason="; ".join(dict.fromkeys(filter(None, (rule.reason, clause, *obstacles, *findings)))),
     )

@@ -1,4 +1,4 @@
-"""Runs a batch's forward on a replica in the caller's thread, and restores the previous state if it raises.
+"""Runs a batch's forward on a wave's tensors in the caller's thread, and restores the previous state if it raises.
 
 If `Runners` takes the batch, its backward runs in the caller's thread too.
 """
@@ -21,21 +21,17 @@ from wavelet.devices.device import RandomState, autocasting
 from wavelet.devices.gradients import Gradients, give_gradients, has_gradients, take_gradients
 from wavelet.engine.asynchronous.counts import Counts, kept
 from wavelet.engine.asynchronous.describing import PartSchedule
-from wavelet.engine.asynchronous.hidden_state import (
-    refuse_hidden_state,
-    refuse_untied_buffers,
-    refuse_written_parameters,
-)
+from wavelet.engine.asynchronous.model_checks import refuse_untied_buffers, refuse_written_parameters
 from wavelet.engine.asynchronous.part_weights import PartWeights
-from wavelet.engine.asynchronous.replica import Replica
-from wavelet.engine.asynchronous.runners import NUM_WATCHED_FORWARDS, Runners
+from wavelet.engine.asynchronous.runners import Runners
+from wavelet.engine.asynchronous.staggering import NUM_WATCHED_FORWARDS, Staggering
+from wavelet.engine.asynchronous.tensors import WaveTensors
 from wavelet.engine.asynchronous.user_state import UserState
-from wavelet.engine.asynchronous.validation import Leaves
 from wavelet.engine.asynchronous.wave import Wave
 from wavelet.engine.common.options import Options
 from wavelet.engine.runner.shares import GradientRequest
 from wavelet.exchange import Exchange
-from wavelet.model.buffers_and_attributes import ABSENT, BufferSlots, Slot, write
+from wavelet.model.buffers_and_attributes import ABSENT, AssignedAttributes, BufferSlots, Slot, save_buffers, write
 from wavelet.model.loss import num_targets, split_result
 from wavelet.model.snapshot import Snapshot
 from wavelet.tape.entry.scopes import leave_alone, on_this_thread
@@ -56,6 +52,7 @@ class ForwardResult:
             the backward may write the gradients of the user's tensors.
         left: The gradients from a backward that the loss function ran itself, or an empty list.
         is_computed: Whether ``left`` instead holds the complete gradient, already multiplied by its final factor.
+        obstacle: Why the caller's thread must run the backward, or an empty string.
     """
 
     loss: Tensor
@@ -66,6 +63,7 @@ class ForwardResult:
     alone: bool
     left: Gradients
     is_computed: bool
+    obstacle: str
 
 
 class _Evaluated(NamedTuple):
@@ -80,23 +78,22 @@ class _Evaluated(NamedTuple):
 
 
 class Forward:
-    """Runs forwards in batch order and carries buffers and attributes from each to the next.
+    """Runs forwards in batch order and carries the buffers from each to the next.
 
-    Each forward copies a snapshot of the previous forward's buffers into its own replica, so it overwrites nothing that
-    another backward still needs. Writes to buffers during a recomputation in the backward are therefore lost. Scalar
-    attributes are carried over too. All parts of a batch start from the same per-batch counters, so that these count
-    each batch once (see `Counts`).
+    Each forward copies a snapshot of the previous forward's buffers into its wave's own, so it overwrites nothing that
+    another backward still needs. Writes to buffers during a recomputation in the backward are therefore lost. All parts
+    of a batch start from the same per-batch counters, so that these count each batch once (see `Counts`).
 
     Args:
         buffers: The snapshot of the buffers to start from. Each forward updates it.
-        user_state: Tracks the user's model and optimizer, and receives the buffers and attributes that a forward
-            replaces.
+        user_state: Tracks the user's model and optimizer, and receives the buffers that a forward replaces.
         exchange: The exchange between the ranks, which may modify the buffers before a forward.
         runners: The runners that compute a part's whole gradient if the fast path or microbatches gain anything.
         weighs: Whether the update rule weights its parts, so that the loss function may return a ``"weight"``.
 
     Attributes:
         schedules: The schedules of the last batch's parts.
+        is_running: Whether a forward is under way.
     """
 
     def __init__(
@@ -121,7 +118,9 @@ class Forward:
         self._user_state = user_state
         self._exchange = exchange
         self._num_waves = device.num_waves
-        self._leaves = Leaves(device.num_waves)
+        self._staggering = Staggering(user_state.model, device.num_waves)
+        self._attributes = AssignedAttributes(list(user_state.model.modules()))
+        self.is_running = False
         self._start_attributes: dict[Slot, Any] = {}
         self._counts: Counts | None = None
         self._has_counters = False  # whether forwards have changed more than running means
@@ -129,7 +128,7 @@ class Forward:
 
     def begin_batch(self, number: int, num_parts: int, *, alone: bool) -> None:
         """Prepare for the forwards of one batch's parts. ``alone`` means that it is the first batch of its update."""
-        self._start_attributes = self._user_state.attributes.passed_on()
+        self._start_attributes = self._attributes.values()
         self._number = number
         self._weights = PartWeights(num_parts, is_alone=alone)
         self._is_divided = self._weights.is_divided
@@ -181,28 +180,24 @@ class Forward:
         the forward. ``factor_of`` maps the part's weight to the factor of its gradient. If the forward raises, the
         random state, buffers, attributes and gradients are restored.
         """
-        device, replica = self._device, wave.replica
-        # Keep the tensors that are replaced alive, since the device may still read them.
-        before = [*self.buffers, *replica.buffers.values(), *(self._start_buffers or {}).values()]
-        random_state = RandomState(device)
+        device, tensors = self._device, wave.tensors
+        random_state, attributes = RandomState(device), self._attributes.values()
         num_compiled = _num_compiled()
         try:
-            with (
-                device.forward(wave.index, after_turns=False),
-                watched,
-                _own_backward(self._user_state, wave) as left,
-            ):
-                self._exchange.before_forward(wave.index)
-                replica.buffers.load(self.buffers)
-                loaded = replica.buffers.values()
-                if self._is_divided:
-                    self._load_start_buffers(replica.buffers)
-                write(self._start_attributes, replica.modules)
+            with ExitStack() as stack:
+                stack.enter_context(device.forward(wave.index, after_turns=False))
+                installation = stack.enter_context(ExitStack())
+                installation.enter_context(tensors.installed())
+                installation.enter_context(watched)
+                stack.enter_context(replaced_attributes(self, is_running=True))
+                left = stack.enter_context(_own_backward(self._user_state, wave))
+                # Keep the tensors that are replaced alive, since the device may still read them.
+                before = [*self.buffers, *tensors.buffers.values(), *(self._start_buffers or {}).values()]
+                loaded = self._load_state(wave)
                 device.lend(part.copies, wave.index)
                 moved = move(part.batch, device.device, copy=self._num_waves > 1, but=part.copies)
-                self._leaves.begin()
-                self._tool.begin_part(replica.model, moved)
-                with self._watching_changes(replica) if wave.num_batches < NUM_WATCHED_FORWARDS else nullcontext():
+                self._tool.begin_part(moved)
+                with self._watching_changes(tensors) if wave.num_batches < NUM_WATCHED_FORWARDS else nullcontext():
                     loss, weight, outputs, targets, root, is_computed = self._evaluate(
                         wave, moved, self._request(part, factor_of)
                     )
@@ -214,19 +209,21 @@ class Forward:
                 if self._weighs:
                     weight, samples = self._weights.weigh(weight, targets, part.samples)
                 if not is_computed:
-                    loss, weight = replica.tied(loss, weight)
+                    loss, weight = tensors.tied(loss, weight)
                     root = loss
-                alone = root is not None and self._leaves.check(root, replica.parameters, (part.batch, moved))
+                alone = root is not None and self._staggering.inspect(root, tensors.parameters, (part.batch, moved))
                 outputs = self._tool.end_part(loss, outputs, self.runners.schedule.microbatches)
-                self._user_state.take_buffers(replica.buffers.values(), loaded)
-                replica.buffers.save(self.buffers)
-                self._user_state.attributes.left_by(replica.modules)
+                written = tensors.buffers.values()
+                installation.close()
+                self._user_state.take_buffers(written, loaded)
+                save_buffers(written, self.buffers)
                 self._pass_on_attributes()
                 if self._is_divided and not self._has_counters:
                     self._counts = self._counts or Counts()
                 self._exchange.after_forward(wave.index, moved)
         except BaseException as error:
             random_state.restore()
+            write(attributes, tensors.modules)
             if self._is_divided and isinstance(error, (RuntimeError, ValueError, IndexError)):
                 error.add_note(
                     f"The batch was split, and this was a microbatch with {part.samples} samples. Check for sizes "
@@ -236,12 +233,18 @@ class Forward:
         if outputs:
             device.share(tensors_in(outputs))
         alone = (alone and not is_computed) or _num_compiled() != num_compiled
-        self.schedules.append(PartSchedule(self.runners.schedule, is_computed))
-        return ForwardResult(loss, weight, samples, outputs, (moved, before), alone, left, is_computed)
+        obstacle = "" if is_computed else self._staggering.obstacle
+        self.schedules.append(PartSchedule(self.runners.schedule, is_computed, obstacle))
+        return ForwardResult(loss, weight, samples, outputs, (moved, before), alone, left, is_computed, obstacle)
+
+    def close(self) -> None:
+        """End the runners' threads, and restore torch."""
+        self.runners.close()
+        self._staggering.close()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state that the next forward starts from."""
-        passed_on = self._user_state.attributes.passed_on()
+        passed_on = self._attributes.values()
         return {
             "buffers": self.buffers,
             "attributes": [(*slot, value) for slot, value in passed_on.items() if value is not ABSENT],
@@ -252,7 +255,7 @@ class Forward:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore what `state_dict` returned."""
         self.buffers[:] = state["buffers"]
-        self._user_state.attributes.load({(index, name): value for index, name, value in state.get("attributes", ())})
+        self._attributes.load({(index, name): value for index, name, value in state.get("attributes", ())})
         if (counts := state.get("counts")) is not None:  # an earlier version did not save them
             batch_counters, sample_counters = counts
             self._counts = Counts(frozenset(batch_counters), frozenset(map(tuple, sample_counters)))
@@ -271,19 +274,29 @@ class Forward:
         return GradientRequest(factor, factor_of(None), scales_own=True, counts_targets=counts, counts_scaled=counts)
 
     def _evaluate(self, wave: Wave, batch: Any, request: GradientRequest) -> _Evaluated:
+        self._staggering.begin()
         if computed := self.runners.offer(wave, batch, self._number, request):
             shares = computed.shares
             weight, targets = shares.reported()
             return _Evaluated(shares.loss(), weight, shares.outputs, targets, computed.last_loss, is_computed=True)
-        is_watched = wave.num_batches < NUM_WATCHED_FORWARDS and self._num_waves > 1
         with (
-            refuse_hidden_state(wave.replica.model) if is_watched else nullcontext(),
+            self._staggering.plain_forward(),
             on_this_thread(leave_alone),
             autocasting(self._device.device, self._autocast),
         ):
-            loss, weight, outputs = split_result(self._loss(wave.replica.model, batch))
+            loss, weight, outputs = split_result(self._loss(wave.tensors.model, batch))
         targets = num_targets(loss) if self._is_divided and weight is None else None
         return _Evaluated(loss, weight, outputs, targets, loss, is_computed=False)
+
+    def _load_state(self, wave: Wave) -> list[Tensor | None]:
+        """Give the model the buffers and counters that this part starts from, and return the buffers."""
+        self._exchange.before_forward(wave.index)
+        buffers = wave.tensors.buffers
+        buffers.load(self.buffers)
+        if self._is_divided:
+            self._load_start_buffers(buffers)
+        write(self._start_attributes, wave.tensors.modules)
+        return buffers.values()
 
     def _load_start_buffers(self, buffers: BufferSlots) -> None:
         """Give all parts of a batch the same values of the per-batch counters, which may not be identified yet."""
@@ -303,27 +316,27 @@ class Forward:
     def _pass_on_attributes(self) -> None:
         """Pass the attributes that depend on the samples from this part to the next."""
         if self._counts is not None and self._counts.sample_counters:
-            left = self._user_state.attributes.passed_on()
+            left = self._attributes.values()
             self._start_attributes |= {slot: left[slot] for slot in self._counts.sample_counters if slot in left}
 
     @contextmanager
-    def _watching_changes(self, replica: Replica) -> Iterator[None]:
-        """Find what a forward changes besides buffers, and reject state that would diverge between the replicas."""
-        snapshot, before = Snapshot(replica.model.named_modules(), tensors=False), kept(replica)
+    def _watching_changes(self, tensors: WaveTensors) -> Iterator[None]:
+        """Find what a forward changes besides buffers, and reject writes that the other waves would not see."""
+        snapshot, before = Snapshot(tensors.model.named_modules(), tensors=False), kept(tensors)
         try:
             if self._num_waves == 1:
                 yield
             else:
-                model = replica.model
+                model = tensors.model
                 with refuse_written_parameters(model), refuse_untied_buffers(model):
                     yield
         except BaseException:
-            write(snapshot.changed_counters(), replica.modules)
+            write(snapshot.changed_counters(), tensors.modules)
             raise
         changed = snapshot.changed_counters()
         self._start_attributes = {**changed, **self._start_attributes}
-        self._user_state.attributes.pass_on(changed)
-        self._has_counters |= kept(replica) != before
+        self._attributes.add(changed)
+        self._has_counters |= kept(tensors) != before
 
 
 @contextmanager
@@ -333,7 +346,7 @@ def _own_backward(user_state: UserState, wave: Wave) -> Iterator[Gradients]:
     Inside, ``optimizer.zero_grad()`` clears the gradients of the wave too, as in the plain loop. If the loss raises,
     the gradients are restored.
     """
-    parameters = wave.replica.parameters
+    parameters = wave.tensors.parameters
     before = take_gradients(parameters) if wave.has_gradients else []
     total = list(before)
     left: Gradients = []

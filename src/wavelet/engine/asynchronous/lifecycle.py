@@ -25,13 +25,9 @@ class Lifecycle:
 
     Before `begin`, the number of waves is unknown, and nothing can run or fail.
 
-    Args:
-        what_to_use: A sentence that says which model object the loss must use. It goes into the error for a loss or a
-            hook that uses the original model, instead of a replica, during a batch.
-
     Attributes:
-        user_state: Keeps the user's model and optimizer in sync with the replicas. The runtime assigns it right after
-            construction. Its ``adopt`` copies the user's changes to the replicas, and its ``guard`` makes any use of
+        user_state: Keeps the user's model and optimizer in sync with the waves. The runtime assigns it right after
+            construction. Its ``adopt`` copies the user's changes to the waves, and its ``guard`` makes any use of
             the user's tensors call `show_newest`. Its ``publish`` hands the newest state back, and its ``leave`` does
             so for the last time.
         running: Whether the waves may be training, so that the user's model may be out of date.
@@ -39,8 +35,7 @@ class Lifecycle:
 
     user_state: UserState
 
-    def __init__(self, what_to_use: str) -> None:
-        self._what_to_use = what_to_use
+    def __init__(self) -> None:
         self.running = self.closed = False
         self._calls = OneCall()
         self._waves: WaveGroup | None = None
@@ -55,7 +50,7 @@ class Lifecycle:
         """
         self._waves, self._turns = machinery.waves, machinery.waves.turns
         self._device, self._exchange = machinery.device, machinery.exchange
-        self._runners = machinery.forward.runners
+        self._forward = machinery.forward
         self._turns.caller = threading.get_ident()
         self.user_state.publish()
         self._forgotten = weakref.finalize(
@@ -157,8 +152,8 @@ class Lifecycle:
             raise RuntimeError("a compiled model is used while it is trained: call engine.drain() first.")
         if (self._calls.is_entered and self._waves.is_callers_thread()) or self._waves.is_wave_thread():
             raise ValueError(
-                f"the original model is used in the middle of a batch. {self._what_to_use}. What a hook does with the "
-                "model, such as an average, belongs after the step."
+                "the model or the optimizer is used in the middle of a batch, as by a hook on a weight or on the "
+                "optimizer's step: use what the hook is given, or move its work into after_update."
             )
         if not self._waves.take_over():
             raise RuntimeError(
@@ -191,7 +186,7 @@ class Lifecycle:
         hidden = () if error is None else (RuntimeError,)  # a failed GPU raises in every call, which hides the cause
         with suppress(*hidden):
             _stop(self._waves, self._device)
-        self._runners.close()
+        self._forward.close()
         self.running = False
         with suppress(*hidden):
             self.user_state.leave()

@@ -8,7 +8,7 @@ from typing import Any
 from wavelet._utils.text.warnings import BudgetWarning, warn
 from wavelet.devices import Device
 from wavelet.devices.allocator import allocator_in_use
-from wavelet.engine.asynchronous.profiler import Profiler, Watch
+from wavelet.engine.asynchronous.profiler import MakeEdges, Profiler, Watch
 from wavelet.engine.asynchronous.rules.rule import UpdateRule
 from wavelet.engine.asynchronous.wave import Wave, WaveGroup
 from wavelet.model.compiling import is_compiled
@@ -37,12 +37,13 @@ class Memory:
         self.plan: Plan | None = None
         self.log: list[Event] | None = None
         self._free = Watch()
-        self._edges: list[BlockEdges] = []
+        self._edges: MakeEdges | None = None
         self._passages: deque[Passage] = deque(maxlen=waves.num_waves - 1)
         self._timed: list[Event] | None = None
         self._batches_to_time = 0
         if request is not None:
-            coarse = is_compiled(waves[0].replica.model)
+            with waves[0].tensors.installed():
+                coarse = is_compiled(waves[0].tensors.model)
             self.profiler = Profiler(waves, rule, device, request.blocks, coarse=coarse)
             if request.plan is not None:
                 request.plan.check_exchange(rule.exchange.resting_bytes())
@@ -66,7 +67,7 @@ class Memory:
         ahead, turns = list(self._passages), self._waves.turns
         log = self._timed if self.log is None else self.log
         passage = Passage(number, wave.index, self.plan.interlock, ahead, turns, self._device, log)
-        return Watch(passage, self._edges[wave.index])
+        return Watch(passage, self._edges)
 
     def watch_path(self, wave: Wave, batch: Any) -> Watch:
         """Return how to observe a batch that is repeated after `NewPath`, once nothing else runs."""
@@ -136,15 +137,12 @@ class Memory:
 
     def _watch_edges(self, plan: Plan) -> None:
         """Hook the block boundaries that the interlock needs, or all boundaries while events are logged."""
-        for edges in self._edges:
-            edges.remove()
         profile, interlock = plan.profile, plan.interlock
         which: dict[str, set[int]] = {}
         if self.log is None:
             which = {"blocks": interlock.gates(), "positions": {p for entry in interlock.entries for p in entry}}
-        self._edges = [
-            BlockEdges(wave.replica.model, profile.blocks, profile.paths or None, **which) for wave in self._waves.waves
-        ]
+        model = self._waves[0].tensors.model
+        self._edges = functools.partial(BlockEdges, model, profile.blocks, profile.paths or None, **which)
 
     def _time(self) -> None:
         """Correct the predicted speed by the waves' measured contention, once, some batches after planning."""

@@ -1,4 +1,4 @@
-"""Copies the user's optimizer so that it updates a replica's parameters, and publishes its state back."""
+"""Copies the user's optimizer so that it updates a wave's parameters, and publishes its state back."""
 
 import copy
 import itertools

@@ -1,7 +1,6 @@
-"""Orders the waves' updates by batch, and provides the lock that a wave holds while it recomputes activations."""
+"""Orders the waves' updates by batch, and lends the model to a wave that must call the user's code with it."""
 
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
@@ -11,25 +10,15 @@ from wavelet.waves.turns import Turns
 class OrderedTurns(Turns):
     """Gives each batch its *turn*, in which it exchanges gradients and updates, after that of the batch before it.
 
-    Activation checkpointing runs forward code in a backward and swaps the global random state, so it must not run
-    beside the caller's forward. The *recomputation lock* is the right to draw random numbers and to run module code.
-    The caller, which is the thread that last entered the engine, holds it by default. It lends the lock while it waits
-    here, and at block boundaries once a wave has asked for it. A wave that holds the lock waits for nothing else, so
-    there is no deadlock.
-
-    Attributes:
-        recomputes: Whether any backward has recomputed activations so far.
+    The model belongs to the caller, which is the thread that last entered the engine. It lends the model while it waits
+    here. Only the wave whose turn it is borrows it, and that wave then waits for nothing else, so there is no deadlock.
     """
 
     def __init__(self, timeout: float) -> None:
         super().__init__(timeout)
-        self.caller, self.recomputes = threading.get_ident(), False
+        self.caller = threading.get_ident()
         self._next = 0
-        self._lent = False
-        self._casting = False  # whether the caller waits inside autocast, whose cache a recomputation would clear
-        self._holder: int | None = None
-        self._depth = 0
-        self._asking = 0
+        self._is_wanted = self._is_lent = self._is_borrowed = False
 
     def restart(self, number: int) -> None:
         """Give the next turn to batch ``number``. All waves must be idle."""
@@ -54,71 +43,37 @@ class OrderedTurns(Turns):
         with self._lock:
             if self.failure is None:
                 self._stopped_from = -1
-            self._lent, self._casting = True, False
+            self._is_lent = True
             self._wake_all()
 
-    def wait(self, ready: Callable[[], bool], describe: Callable[[], str] = str, *, casting: bool = False) -> None:
-        """Wait as `Turns.wait` does; the caller's thread lends the recomputation lock meanwhile.
-
-        Nothing may recompute inside an autocast, so with ``casting`` this also returns when a wave asks for the lock.
-        """
-
-        def over() -> bool:
-            return ready() or self.failure is not None or (casting and self._asking > 0)
-
+    def wait(self, ready: Callable[[], bool], describe: Callable[[], str] = str) -> None:
+        """Wait as `Turns.wait` does. The caller's thread lends the model meanwhile."""
         with self._lock:
-            if over():
+            if self.caller != threading.get_ident() or ready():
+                super().wait(ready, describe)
                 return
-            if self.caller == threading.get_ident():
-                self._lend_until(over, describe, casting=casting)
-            else:
-                self._wait_while_moving(over, describe)
-
-    def offer(self) -> None:
-        """In the caller's thread, at a block boundary: let waves that ask for the lock recompute first.
-
-        Does nothing in a recomputation, which runs the same blocks in a wave's thread.
-        """
-        if self._asking == 0 or self._holder is not None:
-            return
-        with self._lock:
-            self._lend_until(lambda: self._asking == 0 or self.failure is not None, lambda: "a wave recomputes")
-
-    def _lend_until(self, ready: Callable[[], bool], describe: Callable[[], str], *, casting: bool = False) -> None:
-        self._lent, self._casting = True, casting
-        if self._asking:
-            self._changed.notify_all()
-        try:
-            self._wait_while_moving(ready, describe)
-            self._lent = False  # no further wave can take the lock; wait until its holder releases it
-            self._wait_while_moving(lambda: self._holder is None, lambda: "a wave recomputes")
-        finally:
-            self._lent = False
+            self._is_lent = True
+            if self._is_wanted:
+                self._changed.notify_all()
+            try:
+                super().wait(ready, describe)
+            finally:
+                self._is_lent = False
+                self._wait_while_moving(lambda: not self._is_borrowed, lambda: "after_update has not returned")
 
     @contextmanager
-    def recompute_lock(self, number: float) -> Iterator[None]:
-        """Hold the re-entrant recomputation lock, in the thread of the wave that works on batch ``number``."""
-        me = threading.get_ident()
-        if self._holder != me:
-            self._take_recompute_lock(number, me)
-        self._depth += 1
+    def borrowing_model(self, number: float) -> Iterator[None]:
+        """Wait for the model, in the thread of the wave that has the turn of batch ``number``."""
+        with self._lock:
+            self._is_wanted = True
+            try:
+                self.wait_in_wave(lambda: number, lambda: self._is_lent)
+            finally:
+                self._is_wanted = False
+            self._is_borrowed = True
         try:
             yield
         finally:
-            self._depth -= 1
-            if self._depth == 0:
-                with self._lock:
-                    self._holder = None
-                    self._moved = time.monotonic()
-                    self._wake_all()
-
-    def _take_recompute_lock(self, number: float, me: int) -> None:
-        with self._lock:
-            self.recomputes = True
-            self._asking += 1
-            self._callers.notify_all()
-            try:
-                self.wait_in_wave(lambda: number, lambda: self._lent and self._holder is None and not self._casting)
-                self._holder = me
-            finally:
-                self._asking -= 1
+            with self._lock:
+                self._is_borrowed = False
+                self.changed()

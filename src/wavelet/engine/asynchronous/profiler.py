@@ -1,12 +1,14 @@
 """Profiles an engine's first batches, one at a time: it finds the model's blocks, then their memory and time."""
 
 import itertools
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Literal
 
 import torch
+from torch import nn
 
 from wavelet.batch.shapes import Shapes, fits, shapes_in
 from wavelet.devices import Device, bytes_of, tensors_in
@@ -20,6 +22,7 @@ from wavelet.waves.memory.seconds import contention_in, seconds_between
 from wavelet.waves.progress_events import Event, Watcher, timed
 
 Lesson = Literal["calls", "bytes", "seconds"]
+MakeEdges = Callable[[], BlockEdges]
 
 
 @dataclass
@@ -28,15 +31,17 @@ class Watch:
 
     Args:
         watcher: The receiver of the batch's forward, backward and update events.
-        edges: The hooks at the block boundaries of the wave's replica.
+        edges: Makes the hooks at the model's block boundaries.
         lesson: What is measured on this batch: module ``"calls"``, ``"bytes"``, ``"seconds"``, or None for nothing.
         recording: A context manager around the whole step.
+        calls: How often the forward has called each watched module.
     """
 
     watcher: Watcher = field(default_factory=Watcher)
-    edges: BlockEdges | None = None
+    edges: MakeEdges | None = None
     lesson: Lesson | None = None
     recording: AbstractContextManager[Any] = field(default_factory=nullcontext)
+    calls: Mapping[str, int] = field(default_factory=dict)
 
     @property
     def here(self) -> bool:
@@ -44,18 +49,18 @@ class Watch:
         return self.lesson is not None
 
     @contextmanager
-    def recorded(self) -> Iterator[None]:
-        """Wrap the whole step, and remove the instrumentation from the replica afterwards, also after an error."""
+    def forward(self) -> Iterator[None]:
+        """Wrap the batch's forward. Only then does the model have the hooks, so that it can be copied and pickled."""
+        if self.edges is None:
+            yield
+            return
+        edges = self.edges()
         try:
-            with self.recording:
+            with edges.forward(self.watcher):
                 yield
         finally:
-            if self.lesson is not None and self.edges is not None:
-                self.edges.remove()
-
-    def forward(self) -> AbstractContextManager[Any]:
-        """Wrap the batch's forward."""
-        return nullcontext() if self.edges is None else self.edges.forward(self.watcher)
+            edges.remove()
+        self.calls = edges.calls
 
 
 class Profiler:
@@ -129,17 +134,18 @@ class Profiler:
 
     def watch(self, lesson: Lesson, wave: Wave, batch: Any) -> Watch:
         """Return the instrumentation for a batch that is measured."""
-        model = wave.replica.model
+        model = wave.tensors.model
         if lesson == "calls":
             calls = CallRecorder(model, self._device.device)
-            return Watch(calls, BlockEdges(model, (None,)), lesson, calls.recording())
+            return Watch(calls, partial(BlockEdges, model, (None,)), lesson, calls.recording())
         assert self.blocks is not None
         if lesson == "seconds":
             seconds = SecondsRecorder(len(self.blocks), self._device)
-            return Watch(seconds, BlockEdges(model, self.blocks), lesson)
-        edges = BlockEdges(model, self.blocks, None if self._coarse else ())
+            return Watch(seconds, partial(BlockEdges, model, self.blocks), lesson)
+        edges = partial(BlockEdges, model, self.blocks, None if self._coarse else ())
         stay = self._rule.settings.accumulate > 1
-        recorder = BytesRecorder(model, len(self.blocks), self._device, self._bytes_of(batch), gradients_stay=stay)
+        weights = nn.ParameterList(wave.tensors.parameters)
+        recorder = BytesRecorder(weights, len(self.blocks), self._device, self._bytes_of(batch), gradients_stay=stay)
         return Watch(recorder, edges, lesson, recorder.recording())
 
     def learn(self, watch: Watch, wave: Wave, batch: Any, *, updates: bool) -> None:
@@ -153,8 +159,8 @@ class Profiler:
             found = watch.watcher.result()
             self._bytes = found if self._bytes is None else self._bytes.most(found)
             self._shapes.append(shapes_in(batch))
-            if not self._coarse and watch.edges is not None:
-                self._paths.append(watch.edges.calls)
+            if not self._coarse:
+                self._paths.append(watch.calls)
             self._batch_bytes = max(self._batch_bytes, self._bytes_of(batch))
             self._update_covered = self._update_covered or updates
             self._modes.add(_modes_key(wave))
@@ -176,11 +182,14 @@ class Profiler:
         """Return the measurements so far as a profile."""
         assert self.blocks is not None
         assert self._bytes is not None
-        replica = self._waves[0].replica
+        tensors = self._waves[0].tensors
+        with tensors.installed():
+            model = model_print(tensors.model)
+            buffer_bytes = sum(bytes_of(buffer) for buffer in tensors.buffers.values() if buffer is not None)
         seconds = BlockSeconds.of(self._seconds)
         timing = Timing(self._threads, seconds, self._contention, self._tight, self._between)
         return Profile(
-            model=model_print(replica.model),
+            model=model,
             device=self._device.device.type,
             blocks=self.blocks,
             paths=tuple(self._paths),
@@ -189,10 +198,10 @@ class Profiler:
             samples=max(map(_samples, self._shapes)),
             shapes=tuple(self._shapes),
             batch_bytes=self._batch_bytes,
-            parameter_bytes=sum(parameter.nbytes for parameter in replica.parameters),
-            shared_bytes=sum(replica.parameters[index].nbytes for index in self._rule.shared),
+            parameter_bytes=sum(parameter.nbytes for parameter in tensors.parameters),
+            shared_bytes=sum(tensors.parameters[index].nbytes for index in self._rule.shared),
             gradient_bytes=self._gradient_bytes(),
-            buffer_bytes=sum(bytes_of(buffer) for buffer in replica.buffers.values() if buffer is not None),
+            buffer_bytes=buffer_bytes,
             optimizer_bytes=self._rule.optimizers[0].state_bytes(),
             library_bytes=self._device.library_bytes(),
             exchange_bytes=self._rule.exchange.resting_bytes(),
@@ -202,12 +211,12 @@ class Profiler:
         """Return the size of the gradients of an update, whose batches may train different parts of the model."""
         modes = self._modes if self._rule.settings.accumulate > 1 else {_modes_key(self._waves[0])}
         trained = map(any, zip(*(trainable for _, trainable in modes), strict=True))
-        return sum(weight.nbytes for weight in itertools.compress(self._waves[0].replica.parameters, trained))
+        return sum(weight.nbytes for weight in itertools.compress(self._waves[0].tensors.parameters, trained))
 
     def _covers(self, wave: Wave, batch: Any, *, updates: bool) -> bool:
         if updates and not self._update_covered:
             return False
-        modes = wave.replica.modes
+        modes = wave.tensors.modes
         if self._last_modes.get(wave.index) is not modes:
             if _modes_key(wave) not in self._modes:
                 return False
@@ -216,9 +225,7 @@ class Profiler:
 
     def _learn_calls(self, recorder: CallRecorder) -> None:
         tree = recorder.tree()
-        if recorder.under_autocast and self._waves.turns.recomputes:
-            self.blocks = (None,)  # waiting at a gate would lend the recomputation lock inside autocast
-        elif self._wanted is None:
+        if self._wanted is None:
             self.blocks = tuple(block.module for block in find_blocks(tree))
         else:
             self.blocks = (None, *order_blocks(tree, self._wanted))
@@ -229,7 +236,7 @@ class Profiler:
 
 
 def _modes_key(wave: Wave) -> Any:
-    training, trainable = wave.replica.modes
+    training, trainable = wave.tensors.modes
     return tuple(training), tuple(trainable)
 
 

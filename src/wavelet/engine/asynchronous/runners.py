@@ -5,7 +5,7 @@ batch can have either of two schedules, and ranks need not agree on it:
 
 1. If the batch is large enough to gain, the runner runs the forward and the backward on the caller's thread, with all
    threads. The wave's thread then only exchanges and updates, beside the next batch.
-2. Otherwise the batch runs on staggered replicas. `Forward` runs its forward, and the wave's thread its backward.
+2. Otherwise the waves are staggered. `Forward` runs the forward, and the wave's thread the backward.
 
     1.  tick-wave | forward, backward | exchange, update  | forward, backward |
         tock-wave                     | forward, backward | exchange, update  |
@@ -18,10 +18,8 @@ from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 
-from wavelet._utils.attributes import replaced_attributes
 from wavelet._utils.text.warnings import OptionWarning, warn
 from wavelet.devices import Cpu, Device, make_own_device, tensors_in
-from wavelet.engine.asynchronous.hidden_state import plain_tensors
 from wavelet.engine.asynchronous.validation import needs_plain_forwards
 from wavelet.engine.asynchronous.wave import Wave, WaveGroup
 from wavelet.engine.common.options import Options
@@ -38,40 +36,33 @@ from wavelet.microbatches.rehearsal import RehearsalClock
 from wavelet.tape.images.gate import are_large_images
 from wavelet.waves.schedules import Schedule
 
-NUM_WATCHED_FORWARDS = 2
-"""The number of each replica's first forwards that are checked for hidden state.
-
-The first may only initialize the state that the second reads.
-"""
-
 
 class ComputedPart(NamedTuple):
-    """A batch whose gradient is in its replica's ``.grad``, and the loss from which its last backward has started."""
+    """A batch whose gradient is in its wave's ``.grad``, and the loss from which its last backward has started."""
 
     shares: Shares
     last_loss: Tensor | None
 
 
 def against_runners(options: Options, model: nn.Module, device: Device) -> str:
-    """Return why all batches of an engine run on staggered replicas, or an empty string."""
+    """Return why all batches of an engine run in staggered waves, or an empty string."""
     tuning = options.tuning
     if tuning.switches is None and not tuning.asks_for_microbatches:
         return PLAIN_BY_OPTIONS
     if setting := needs_plain_forwards(options, model):
         return f"an asynchronous rule has no fast path with {setting}"
     if not isinstance(device, Cpu) and not tuning.forces_microbatches:
-        return "a GPU keeps to staggered replicas"
+        return "a GPU keeps to staggered waves"
     return ""
 
 
 class Runners:
-    """One runner for each replica. They share their findings, so that a check of one holds for all.
+    """One runner for each wave. They share their findings, so that a check of one holds for all.
 
     Args:
         obstacle: The reason from `against_runners` why no runner can be used, or an empty string.
 
     Attributes:
-        is_running: Whether a runner is computing the current batch.
         schedule: The schedule of the last batch that was offered, without regard to the other waves.
     """
 
@@ -83,32 +74,33 @@ class Runners:
         self._options = options
         self._runners: list[Runner] = []
         for wave in () if obstacle else waves.waves:
-            model = Model(wave.replica.model, together(None), compile=False)
-            own_device = make_own_device(model.device)
-            self._runners.append(Runner(model, together(None), own_device, Alone(), options, waves.num_waves, clock))
+            with wave.tensors.installed():
+                model = Model(wave.tensors.model, together(None), compile=False)
+                own_device = make_own_device(model.device)
+                runner = Runner(model, together(None), own_device, Alone(), options, waves.num_waves, clock)
+            self._runners.append(runner)
             self._runners[-1].chooser.findings = self._runners[0].chooser.findings
         self.schedule = Schedule("serial", reason=obstacle)
-        self.is_running = False
         if obstacle and options.tuning.switches is not None and options.tuning.switches.skip:
             warn(f"skip=True has no effect, because {obstacle}.", OptionWarning)
 
     def offer(self, wave: Wave, batch: Any, number: int, request: GradientRequest) -> ComputedPart | None:
         """Compute the gradient of a wave's part of batch ``number``, or return None to leave it to the wave.
 
-        ``request`` gives the factor by which the gradient is multiplied. The gradient is left in the replica's
+        ``request`` gives the factor by which the gradient is multiplied. The gradient is left in the wave's
         ``.grad``.
         """
         if not self._runners:
             return None
         runner = self._runners[wave.index]
         context = BatchContext(batch, runner.model, self._options.tuning, number)
-        if obstacle := self._against(context) or self._against_first_batches(context):
+        if obstacle := self._against(context):
             if obstacle != self.schedule.reason:
                 self.schedule = Schedule("serial", reason=obstacle)
             return None
         self._waves.turns.wait(lambda: not self._waves.in_backward)
         peers = _LastLoss()
-        with self._device.with_all_threads(), replaced_attributes(self, is_running=True):
+        with self._device.with_all_threads():
             shares = runner.run(context, request, peers)
         self.schedule = runner.schedule
         return ComputedPart(shares, peers.last_loss)
@@ -128,8 +120,9 @@ class Runners:
         """Restore what `state_dict` returned."""
         if self._runners:
             self._runners[0].chooser.load_state_dict(state["in_place"]["findings"])
-        for runner, hints in zip(self._runners, state["in_place"]["hints"], strict=False):
-            runner.fast_path.load_state_dict(hints)
+        for wave, runner, hints in zip(self._waves.waves, self._runners, state["in_place"]["hints"], strict=False):
+            with wave.tensors.installed():
+                runner.fast_path.load_state_dict(hints)
 
     def _against(self, context: BatchContext) -> str:
         """Return why the batch is not offered to the runner, or an empty string."""
@@ -139,17 +132,6 @@ class Runners:
         if context.is_tiny and not any(has_large_images):  # changing the thread count would slow down a tiny batch
             return TOO_SMALL
         return self._options.tool.against_extra_calls()
-
-    def _against_first_batches(self, context: BatchContext) -> str:
-        """Return why a replica's first batches must show how it uses its tensor attributes, or an empty string."""
-        if context.tuning.forces_microbatches:
-            return ""
-        # Only a plain forward shows whether it reads such a tensor, since the runner looks at them all.
-        if self._waves.num_waves > 1 and context.number < NUM_WATCHED_FORWARDS * self._waves.num_waves:
-            replica = context.model.module
-            if names := list(plain_tensors(replica, but=self._options.tool.unused_modules(replica))):
-                return f"the first batches run plainly, to show whether {names[0]!r} carries state between them"
-        return ""
 
 
 class _LastLoss(Peers):

@@ -1,4 +1,4 @@
-"""The asynchronous runtime: ``step`` runs a batch on a wave's replica, and leaves the rest of it to that wave."""
+"""The asynchronous runtime: ``step`` runs a forward on a wave's weights, and leaves the rest of it to that wave."""
 
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
@@ -20,8 +20,8 @@ from wavelet.engine.asynchronous.describing import IN_TURN, describe
 from wavelet.engine.asynchronous.division import Division, SplitFindings
 from wavelet.engine.asynchronous.forward import ForwardResult
 from wavelet.engine.asynchronous.lifecycle import Lifecycle
+from wavelet.engine.asynchronous.model_checks import check_model
 from wavelet.engine.asynchronous.profiler import Watch
-from wavelet.engine.asynchronous.replica import check_model
 from wavelet.engine.asynchronous.rounds import Rounds
 from wavelet.engine.asynchronous.setup import make_machinery
 from wavelet.engine.asynchronous.split_check import check_counters, check_parts
@@ -41,8 +41,8 @@ from wavelet.waves.progress_events import Event
 from wavelet.waves.schedules import Schedule
 
 
-class ReplicaRuntime(Runtime):
-    """Runs forwards on the caller's thread, and backwards and updates in the waves' threads, each on its own replica.
+class AsynchronousRuntime(Runtime):
+    """Runs forwards on the caller's thread, and backwards and updates in the waves' threads, each with its own weights.
 
     On the fast path the backward runs on the caller's thread too; see `wavelet.engine.asynchronous.runners`.
 
@@ -62,14 +62,14 @@ class ReplicaRuntime(Runtime):
         options: Options,
         waves: int | Callable[[Runtime, Any], int],
     ) -> None:
-        check_fabric(model, on_replicas=True)
+        check_fabric(model, is_asynchronous=True)
         super().__init__(model, optimizer, scheduler, options)
         self.waves, self._choose = 0, waves
         self.exchange = Alone()  # the ranks connect once the number of waves is known
         validation.check_asynchronous_microbatches(options, model)
         check_model(model, num_waves=1 if waves == 1 else 2)
         validation.check_optimizer_copies(optimizer, model)
-        self._lifecycle = Lifecycle(options.words.model)
+        self._lifecycle = Lifecycle()
         self._user_state = self._lifecycle.user_state = UserState(model, optimizer, self._lifecycle.show_newest)
         if isinstance(waves, int):
             self._decide(waves)
@@ -134,7 +134,7 @@ class ReplicaRuntime(Runtime):
     def _forward_and_submit(
         self, wave: Wave, part: Part, hyper_parameters: HyperParameters, updates: bool, watch: Watch
     ) -> SubmittedPart:
-        with watch.recorded():
+        with watch.recording:
             result = self._run_forward(wave, part, watch)
             share = self._rounds.share(result.weight, result.samples)
             with self._device.running(wave.index):
@@ -148,9 +148,15 @@ class ReplicaRuntime(Runtime):
             task = self._task(loss, share, hyper_parameters, updates, result.held, watch.watcher)
             del loss
             alone = result.alone or wave.sets_up(updates=updates) or (updates and not self.exchange.overlaps)
+            if result.obstacle and task.loss is not None and not watch.here:
+                self._lifecycle.wait(lambda: not self._waves.in_backward)
+                wave.run_backward(task)
+                self._lifecycle.check()
             before = RandomState(self._device) if alone else None
             # Without other ranks there is no wait to hide, and the update would only take cores from the next batch.
             updates_here = result.is_computed and self.exchange.num_ranks == 1
+            if updates_here:  # an earlier update may still need the model
+                self._lifecycle.wait(lambda: self._waves.idle)
             with self._device.with_all_threads() if updates_here else nullcontext():
                 self._submit_task(wave, task, here=watch.here or updates_here)
         self._lifecycle.check()
@@ -193,8 +199,8 @@ class ReplicaRuntime(Runtime):
         return self._user_state.read()
 
     def _apply_modes(self, wave: Wave) -> None:
-        self._user_state.apply_modes(wave.replica)
-        self._rounds.trains(wave.replica.modes[1])
+        self._user_state.apply_modes(wave.tensors)
+        self._rounds.trains(wave.tensors.modes[1])
 
     def _separate_if_trained(self) -> None:
         if self._user_state.trains_shared():
@@ -235,7 +241,6 @@ class ReplicaRuntime(Runtime):
         except ValueError as error:  # too late to undo the batch
             self._turns.fail(error)
         self._lifecycle.check()
-        self._waves.offer_between_blocks()
 
     def _learn(self, watch: Watch, wave: Wave, batch: Any, task: WaveTask) -> None:
         try:
@@ -248,16 +253,16 @@ class ReplicaRuntime(Runtime):
         self._lifecycle.wait(lambda: self._waves.idle)
         with self._device.forward(0, after_turns=True):
             self._apply_modes(self._waves[0])
-            model, samples = self._waves[0].replica.model, self._division.samples
+            tensors, samples = self._waves[0].tensors, self._division.samples
             # A resumed run has batches but no findings, and counts as already checked.
             known = self._division.findings or (SplitFindings() if self._rounds.num_batches else None)
-            self._division.findings = check_parts(model, self.options, part, samples, self._device, known)
+            self._division.findings = check_parts(tensors, self.options, part, samples, self._device, known)
 
     def _classify_counters(self, part: Part) -> None:
         self._lifecycle.wait(lambda: self._waves.idle)
         with self._device.forward(0, after_turns=True):
-            model, samples = self._waves[0].replica.model, self._division.samples
-            self._forward.learn(check_counters(model, self.options, part, samples, self._device, self._forward.begun))
+            tensors, samples = self._waves[0].tensors, self._division.samples
+            self._forward.learn(check_counters(tensors, self.options, part, samples, self._device, self._forward.begun))
 
     @property
     def plan(self) -> Plan | None:
@@ -303,7 +308,7 @@ class ReplicaRuntime(Runtime):
 
     def backward(self, batch: Any, scale: float | Tensor, *, sync: bool) -> Step:
         raise ValueError(
-            f"engine.backward() adds to the model's own gradients, but update={self.update!r} trains replicas: call "
+            f"engine.backward() adds to the model's own gradients, but update={self.update!r} keeps them apart: call "
             "engine.step(), or leave update= out."
         )
 
@@ -312,7 +317,7 @@ class ReplicaRuntime(Runtime):
         if not self.waves:
             return Schedule("undecided")
         count = self._rule.num_parts(self.accumulate - 1)
-        reason = f"update={self.update!r} gives each wave a replica"
+        reason = f"update={self.update!r} gives each wave its own weights"
         if count > 1:
             reason += " and a part of the batch"
         schedule = Schedule("asynchronous", count, self.waves, reason=reason)
@@ -340,13 +345,9 @@ class ReplicaRuntime(Runtime):
         self.memory.stop_recording()
 
     @property
-    def is_in_runner(self) -> bool:
-        """Whether a `Runner` is calling the loss, and not a plain forward of a replica."""
-        return bool(self.waves) and self._forward.runners.is_running
-
-    def trains(self, model: nn.Module) -> bool:
-        """Whether ``model`` is a wave's replica, rather than a copy on which the loss is only checked."""
-        return bool(self.waves) and model in (wave.replica.model for wave in self._waves.waves)
+    def is_training(self) -> bool:
+        """Whether the loss is called for a wave's part of a batch, and not for a check or a trial of the engine's."""
+        return bool(self.waves) and self._forward.is_running
 
     def last_norm(self) -> float | None:
         """Return the gradient norm of the newest update, before clipping. All waves must be idle."""

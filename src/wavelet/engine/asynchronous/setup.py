@@ -1,4 +1,4 @@
-"""Builds the asynchronous runtime's replicas, update rule, waves and exchange, once the number of waves is known."""
+"""Builds the asynchronous runtime's tensors, update rule, waves and exchange, once the number of waves is known."""
 
 import math
 from collections.abc import Callable, Sequence
@@ -11,11 +11,12 @@ from wavelet.devices import Device, make_device
 from wavelet.devices.gradients import Gradients
 from wavelet.engine.asynchronous.forward import Forward
 from wavelet.engine.asynchronous.memory import Memory
-from wavelet.engine.asynchronous.replica import check_model, make_replicas
+from wavelet.engine.asynchronous.model_checks import check_model
 from wavelet.engine.asynchronous.rules import IMPLEMENTATIONS
 from wavelet.engine.asynchronous.rules.rule import UpdateRule
 from wavelet.engine.asynchronous.runners import Runners, against_runners
-from wavelet.engine.asynchronous.sharded import in_shards
+from wavelet.engine.asynchronous.sharded import sharded_tensors
+from wavelet.engine.asynchronous.tensors import WaveTensors
 from wavelet.engine.asynchronous.user_state import UserState
 from wavelet.engine.asynchronous.validation import check_sparse_gradients
 from wavelet.engine.asynchronous.wave import WaveGroup
@@ -27,15 +28,16 @@ from wavelet.exchange.sync.rows import embeddings_of
 from wavelet.exchange.transport.fsdp import is_sharded
 from wavelet.microbatches.rehearsal import RehearsalClock
 from wavelet.model.buffers_and_attributes import BufferSlots
+from wavelet.model.compiling import compiled_forward
 
 
 class Machinery(NamedTuple):
     """The components of the asynchronous runtime.
 
     Args:
-        rule: Owns the replicas' weights and optimizers, and turns gradients into updates.
-        waves: The replicas with the threads that run their backwards and updates.
-        forward: Runs each forward on the caller's thread, and carries the buffers from one replica to the next.
+        rule: Owns the waves' weights and optimizers, and turns gradients into updates.
+        waves: Each wave's tensors, and the thread that runs its backwards and updates.
+        forward: Runs each forward on the caller's thread, and carries the buffers from one wave to the next.
         memory: Keeps the memory budget, if there is one.
     """
 
@@ -50,8 +52,8 @@ class Machinery(NamedTuple):
 def make_machinery(options: Options, user_state: UserState, num_waves: int, clock: RehearsalClock) -> Machinery:
     """Connect to the other ranks and build the components. With ``waves="auto"``, rank 0's number of waves is used.
 
-    ``user_state`` holds the user's model and optimizer. They are copied for the waves, and ``user_state`` is then
-    attached to the copies, to keep both sides in sync.
+    ``user_state`` holds the user's model and optimizer. Each wave gets a copy of their tensors, and ``user_state``
+    is then attached to the copies, to keep both sides in sync.
 
     Raises:
         ValueError: The model cannot run in waves, or the ranks differ.
@@ -63,14 +65,16 @@ def make_machinery(options: Options, user_state: UserState, num_waves: int, cloc
     num_waves = exchange.of_first(num_waves) if options.chosen else num_waves
     bounded = options.memory_limit is not None
     device = make_device(where, num_waves, options.streams, bounded=bounded)
-    replicas = make_replicas(model, num_waves, options.replicate, compile=options.compile)
     if sharded := is_sharded(model):
-        replicas = in_shards(replicas, options.timeout)
-        device.forwards_wait = False  # while one wave waits for weights, another can compute
+        tensors = sharded_tensors(model, user_state.lending, num_waves)
+    else:
+        releases_lock = num_waves > 1 and where.type == "cpu"
+        compiled = compiled_forward(model, release_lock=releases_lock) if options.compile else None
+        tensors = [WaveTensors(model, user_state.lending, compiled) for _ in range(num_waves)]
     buffers = BufferSlots(model).clone()
     make_rule = IMPLEMENTATIONS[options.update]
     rule = make_rule(
-        [replica.parameters for replica in replicas],
+        [own.parameters for own in tensors],
         user_state.parameters,
         user_state.optimizer,
         options.settings.among(num_waves),
@@ -78,26 +82,26 @@ def make_machinery(options: Options, user_state: UserState, num_waves: int, cloc
         device,
     )
     rule.exchange = exchange
+    waves = WaveGroup(tensors, rule, device, options.timeout)
     if (after_update := options.after_update) is not None:
-        rule.after_update = lambda wave: after_update(replicas[wave].model)
+        rule.after_update = lambda wave: waves[wave].call_with_model(after_update)
     elif not sharded:  # FSDP2 gathers from fixed storage, which must not be replaced
         rule.share_frozen()
     user_state.attach(rule, buffers)
-    waves = WaveGroup(replicas, rule, device, options.timeout)
     obstacle = against_runners(options, model, device)
     # The ranks' weights stay equal only if all of them round alike, whatever schedules their batches have.
     may_change_bits, is_fused = exchange.of_first((not obstacle, options.tuning.fused))
     if may_change_bits and is_fused:
         rule.fuse_steps_if_large()
     embeddings = embeddings_of(model, only_sparse=not may_change_bits)
-    sync = ReplicaSync(waves, rule, device, buffers, embeddings, bounded=bounded, has_runners=not obstacle)
+    sync = WaveSync(waves, rule, device, buffers, embeddings, bounded=bounded, has_runners=not obstacle)
     exchange.attach(sync)
     runners = Runners(waves, device, options, obstacle, clock)
     forward = Forward(options, device, buffers, user_state, exchange, runners, weighs=make_rule.whole_rounds)
     return Machinery(device, exchange, rule, waves, forward, Memory(options.memory_limit, waves, rule, device))
 
 
-class ReplicaSync(ExchangeRuntime):
+class WaveSync(ExchangeRuntime):
     """Answers an exchange's calls on behalf of the waves and their update rule.
 
     Args:

@@ -1,48 +1,60 @@
-"""Replicas of a model that FSDP2's ``fully_shard`` has sharded, of which each wave trains this rank's shards."""
+"""The waves of a model that FSDP2's ``fully_shard`` has sharded, of which each trains a copy of this rank's shards."""
 
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from wavelet.devices.gradients import has_gradients
+from wavelet.devices.gradients import copy_all, has_gradients
 from wavelet.devices.shards import local
-from wavelet.engine.asynchronous.replica import Replica
+from wavelet.engine.asynchronous.tensors import Lend, WaveTensors
 from wavelet.exchange.exchange import Gradients
 from wavelet.exchange.groups import private_group
-from wavelet.exchange.transport.fsdp import send_both_ways
+from wavelet.exchange.transport.fsdp import reshard
 
 
-def in_shards(replicas: Sequence[Replica], timeout: float) -> list[Replica]:
-    """Wrap the replicas of a sharded model. Their collectives wait up to ``timeout`` seconds for another rank."""
-    ranks = new_group(replicas[0].parameters[0])
-    return [ShardedReplica(replica.model, ranks, timeout) for replica in replicas]
+def sharded_tensors(model: nn.Module, lend: Lend, num_waves: int) -> list[WaveTensors]:
+    """Return the tensors of each wave."""
+    reshard(model)
+    weight: Any = next(model.parameters())
+    group = weight.device_mesh.get_group()
+    for_updates = private_group(group)
+    return [ShardedTensors(model, lend, group, for_updates) for _ in range(num_waves)]
 
 
-class ShardedReplica(Replica):
-    """A replica whose parameters are this rank's shards, as plain parameters in the same memory.
-
-    Each wave gathers weights and reduces gradients in its own process group. The collectives of different waves
-    therefore need no common order, and their threads run independently on each rank.
+class ShardedTensors(WaveTensors):
+    """Its parameters are plain copies of this rank's shards. FSDP2 gathers from fixed storage, into which they go.
 
     Args:
-        ranks: The process group for collectives inside updates. All waves share it, since updates run one at a time.
+        group: The ranks that share the weights.
+        for_updates: Another group of those ranks, for the collectives of updates, which run in the waves' threads.
     """
 
-    def __init__(self, model: nn.Module, ranks: dist.ProcessGroup, timeout: float) -> None:
-        super().__init__(model)
-        self._dtensors = self.parameters
-        self.parameters = [_plain(parameter, ranks) for parameter in self._dtensors]
-        self._group = new_group(self._dtensors[0])
-        send_both_ways(model, self._group, timeout)
+    def __init__(self, model: nn.Module, lend: Lend, group: dist.ProcessGroup, for_updates: dist.ProcessGroup) -> None:
+        self._dtensors = list(model.parameters())
+        self._group, self._for_updates = group, for_updates
+        super().__init__(model, lend)
 
-    def set_modes(self, *, training: list[bool], trainable: list[bool]) -> None:
-        super().set_modes(training=training, trainable=trainable)
-        for parameter, requires_grad in zip(self._dtensors, trainable, strict=True):
-            parameter.requires_grad_(requires_grad)
+    @contextmanager
+    def installed(self) -> Iterator[None]:
+        with super().installed():
+            reshard(self.model)
+            shards = [local(dtensor).detach() for dtensor in self._dtensors]
+            own = [parameter.detach() for parameter in self.parameters]
+            copy_all(shards, own)
+            try:
+                yield
+            finally:
+                reshard(self.model)
+                copy_all(own, shards)  # ``after_update`` may have written to them
+
+    def _copy_tensors(self) -> list[nn.Parameter]:
+        self._copy_buffers()
+        return [_plain(dtensor, self._for_updates) for dtensor in self._dtensors]
 
     def tied(self, loss: Tensor, weight: float | None) -> tuple[Tensor, float | None]:
         """Connect the loss to the local shards, and scale it by its weight relative to the ranks' mean weight.
@@ -85,8 +97,8 @@ class _ShardLoss(torch.autograd.Function):
     """Presents a loss as a function of the local shards. Its backward runs the model's, and returns their gradients."""
 
     @staticmethod
-    def forward(ctx: Any, loss: list[Tensor], replica: ShardedReplica, value: Tensor, *_: nn.Parameter) -> Tensor:
-        ctx.loss, ctx.replica = loss, replica
+    def forward(ctx: Any, loss: list[Tensor], tensors: ShardedTensors, value: Tensor, *_: nn.Parameter) -> Tensor:
+        ctx.loss, ctx.tensors = loss, tensors
         return value.clone()
 
     @staticmethod
@@ -94,15 +106,10 @@ class _ShardLoss(torch.autograd.Function):
         loss = ctx.loss.pop()
         with torch.enable_grad():
             loss.backward(gradient)
-        return None, None, None, *ctx.replica.take_gradients()
-
-
-def new_group(spread: Any) -> dist.ProcessGroup:
-    """Create another process group of the ranks over which the parameter ``spread`` is sharded."""
-    return private_group(spread.device_mesh.get_group())
+        return None, None, None, *ctx.tensors.take_gradients()
 
 
 def _plain(spread: nn.Parameter, ranks: dist.ProcessGroup) -> nn.Parameter:
-    parameter = nn.Parameter(local(spread), requires_grad=spread.requires_grad)
+    parameter = nn.Parameter(local(spread).detach().clone(), requires_grad=spread.requires_grad)
     parameter.ranks = ranks  # type: ignore[attr-defined]
     return parameter

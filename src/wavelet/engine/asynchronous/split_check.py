@@ -5,7 +5,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
-from torch import Tensor, nn
+from torch import Tensor
 
 from wavelet._utils._torch.compiler import eager
 from wavelet._utils._torch.modules import BatchNorm
@@ -13,21 +13,20 @@ from wavelet._utils.text.warnings import ScheduleWarning, warn
 from wavelet.batch.rows import CannotSplit
 from wavelet.batch.samples import Part, Samples
 from wavelet.devices import Device, move, tensors_in
-from wavelet.devices.device import RandomState, autocasting
+from wavelet.devices.device import autocasting
 from wavelet.engine.asynchronous.counts import Counts, find_counts
 from wavelet.engine.asynchronous.division import SplitFindings
-from wavelet.engine.asynchronous.replica import Replica, make_replicas
+from wavelet.engine.asynchronous.tensors import WaveTensors
 from wavelet.engine.common.options import Options
 from wavelet.exchange.counts import REPORTED, SAMPLES
 from wavelet.exchange.transport.fsdp import is_sharded
 from wavelet.microbatches.independence import Comparison, Coupled, compare
 from wavelet.microbatches.merging import joined
 from wavelet.microbatches.microbatch import Microbatch
+from wavelet.microbatches.rehearsal import Rehearsal
 from wavelet.microbatches.weighting import SUM
-from wavelet.microbatches.write_log import WriteLog
 from wavelet.model.loss import split_result
 from wavelet.tape.entry.scopes import leave_alone, on_this_thread
-from wavelet.waves.memory.edges import is_watched
 
 SAMPLES_TO_TRY = 32
 LEAST_TO_NORMALIZE = 24
@@ -35,15 +34,15 @@ LEAST_TO_NORMALIZE = 24
 
 
 def check_parts(
-    model: nn.Module, options: Options, part: Part, samples: Samples, device: Device, known: SplitFindings | None
+    tensors: WaveTensors, options: Options, part: Part, samples: Samples, device: Device, known: SplitFindings | None
 ) -> SplitFindings:
     """Check that a few samples' gradient is the mean of their halves', and find the outputs that are not per sample.
 
-    The check runs on a copy of the model, whose BatchNorm layers use their running statistics. If it cannot compare
+    In the check, BatchNorm layers use their running statistics. If it cannot compare
     the gradients, nothing is found.
 
     Args:
-        model: The replica of an idle wave.
+        tensors: Those of an idle wave.
         part: The whole batch that is being divided, with at least two samples.
         samples: The helper that locates and selects the batch's samples.
         known: The findings from an earlier batch, if any. With them, no error is raised, since it would end a run
@@ -52,7 +51,7 @@ def check_parts(
     Raises:
         ValueError: The loss is a sum over the samples.
     """
-    if is_sharded(model):  # no rank has the whole gradient
+    if is_sharded(tensors.model):  # no rank has the whole gradient
         return SplitFindings()
     assert part.samples is not None
     words = options.words
@@ -62,8 +61,8 @@ def check_parts(
     few = samples.some(part.batch, SAMPLES_TO_TRY, uncommon=True)
     halves = samples.divide(few.batch, 2)
     unlike = ""
-    with suppress(CannotSplit), _copied(model, options, device) as replica:
-        for layer in replica.model.modules():
+    with suppress(CannotSplit), _rehearsing(tensors, device):
+        for layer in tensors.model.modules():
             if isinstance(layer, BatchNorm) and layer.training:
                 layer.eval()
                 if type(layer).forward is BatchNorm.forward:  # a subclass may reshape its input
@@ -71,12 +70,12 @@ def check_parts(
 
         def forward(batch: Any) -> tuple[Tensor, float | None, Mapping[str, Any]]:
             with autocasting(device.device, options.autocast):
-                result = split_result(options.loss(replica.model, move(batch, device.device, copy=True)))
+                result = split_result(options.loss(tensors.model, move(batch, device.device, copy=True)))
             outputs.append(result[2])
             return result
 
         try:
-            comparison = compare(forward, replica.model, device, _microbatch(few), list(map(_microbatch, halves)))
+            comparison = compare(forward, tensors.model, device, _microbatch(few), list(map(_microbatch, halves)))
             unlike = _against_mean(comparison, may_raise=known is None)
         except Coupled as error:
             unlike = str(error)
@@ -101,26 +100,26 @@ def check_parts(
 
 
 def check_counters(
-    model: nn.Module, options: Options, part: Part, samples: Samples, device: Device, begun: dict[Any, Any]
+    tensors: WaveTensors, options: Options, part: Part, samples: Samples, device: Device, begun: dict[Any, Any]
 ) -> Counts | None:
     """Check on a few samples what the counters count, in a model whose forward changes more than running means.
 
     The arguments are those of `check_parts` and `find_counts`. The result is None if the forward fails with so few
     samples.
     """
-    if is_sharded(model):  # a sharded model cannot be copied
+    if is_sharded(tensors.model):  # the other ranks may not be checking
         return None
     few = samples.some(part.batch, SAMPLES_TO_TRY)
 
     def run(part: Part) -> None:
         with autocasting(device.device, options.autocast):
-            loss, *_ = split_result(options.loss(replica.model, move(part.batch, device.device, copy=True)))
+            loss, *_ = split_result(options.loss(tensors.model, move(part.batch, device.device, copy=True)))
         loss.backward()  # frees the tensors that the forward has saved
 
     counts, shaped = None, list[str]()
-    with suppress(Exception), _copied(model, options, device) as replica:
+    with suppress(Exception), _rehearsing(tensors, device):
         runs = [partial(run, subset) for subset in (few, *samples.divide(few.batch, 2))]
-        counts, shaped = find_counts(replica, begun, runs)
+        counts, shaped = find_counts(tensors, begun, runs)
     if shaped:
         warn(
             f"the batch is split, but the forward keeps {shaped[0]!r}, a buffer with an entry for each sample, which "
@@ -162,22 +161,10 @@ def _single_outputs(outputs: list[Mapping[str, Any]], halves: list[Part]) -> fro
 
 
 @contextmanager
-def _copied(model: nn.Module, options: Options, device: Device) -> Iterator[Replica]:
-    """Yield a copy of the model for a check. The random state and the tensors that it writes to are restored."""
-    random_state, writes = RandomState(device), WriteLog()
-    try:
-        with eager(), on_this_thread(leave_alone):  # compiling would take longer than the whole check
-            replica = make_replicas(model, 1, options.replicate)[0]
-            if options.compile:
-                vars(replica.model).pop("forward", None)  # the copied forward would still train the wave's weights
-            for module in replica.model.modules():
-                if is_watched(module):  # so would the gates of a plan
-                    del module.forward
-            with writes:
-                yield replica
-    finally:
-        writes.undo()
-        random_state.restore()
+def _rehearsing(tensors: WaveTensors, device: Device) -> Iterator[None]:
+    """Surround the forwards of a check, which leave no trace. Compiling would take longer than all of them."""
+    with tensors.installed(), eager(), on_this_thread(leave_alone), Rehearsal(tensors.model, device):
+        yield
 
 
 def _outline(value: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Keeps the user's model and optimizer in sync with the replicas.
+"""Keeps the user's model and optimizer in sync with the waves' tensors.
 
 Their settings are read before each batch, and they receive the newest weights and optimizer state at each drain.
 """
@@ -7,6 +7,8 @@ import itertools
 import operator
 import weakref
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 from torch import Tensor, nn
@@ -18,11 +20,11 @@ from wavelet._utils.text.warnings import TrainingWarning, warn
 from wavelet.devices import local
 from wavelet.devices.fingerprint import fingerprints
 from wavelet.devices.gradients import has_gradients
-from wavelet.engine.asynchronous.replica import Replica
 from wavelet.engine.asynchronous.rules.rule import UpdateRule
+from wavelet.engine.asynchronous.tensors import WaveTensors
 from wavelet.engine.optimizers import HyperParameters, changed_entries, members, read_hyper_parameters
 from wavelet.exchange.transport.fsdp import is_sharded, reshard
-from wavelet.model.buffers_and_attributes import Attributes, BufferSlots, Values, cloned, fits
+from wavelet.model.buffers_and_attributes import BufferSlots, Values, cloned, fits
 from wavelet.model.guarded import Guard
 
 
@@ -44,7 +46,6 @@ class UserState:
         self.parameters: list[nn.Parameter] = list(model.parameters())
         self._names = [name for name, _ in model.named_parameters()]
         self._modules = list(model.modules())
-        self.attributes = Attributes(self._modules)
         self._buffers = BufferSlots(model)
         self._shown_buffers = self._buffers.values()
         show = _weakly_bound(newest)
@@ -53,8 +54,9 @@ class UserState:
         self.optimizers = members(optimizer)
         self._hooks = [hook for member in self.optimizers for hook in _before_use(member, show)]
         if self._is_sharded:  # an FSDP2 forward reads its weights without passing the guard
-            self._hooks.append(model.register_forward_pre_hook(lambda *_: show(), prepend=True))
-            self._hooks.append(model.register_state_dict_pre_hook(lambda *_: show()))
+            show_if_guarded = partial(_call_if_raised, self._guard, show)
+            self._hooks.append(model.register_forward_pre_hook(show_if_guarded, prepend=True))
+            self._hooks.append(model.register_state_dict_pre_hook(show_if_guarded))
         self._seen = self._wanted = read_hyper_parameters(optimizer)
         self._remember_groups()
         self._fingerprints: list[int] = []
@@ -112,13 +114,24 @@ class UserState:
             self._wanted = (*self._wanted[: len(now)], *now[len(self._wanted) :])
         self._remember_groups()
 
-    def apply_modes(self, replica: Replica) -> None:
-        """Copy the modes, ``requires_grad`` and plain attributes of the user's model to an idle wave's replica."""
-        self.attributes.look()
-        replica.set_attributes(self.attributes)
+    def apply_modes(self, tensors: WaveTensors) -> None:
+        """Give an idle wave the modes of the user's modules, and the ``requires_grad`` of the user's weights."""
         with without_subclass_overrides():  # bypasses the guard
             trainable = [parameter.requires_grad for parameter in self.parameters]
-        replica.set_modes(training=[module.training for module in self._modules], trainable=trainable)
+        tensors.set_modes(training=[module.training for module in self._modules], trainable=trainable)
+
+    @contextmanager
+    def lending(self, substitutes: Mapping[int, Tensor]) -> Iterator[None]:
+        """Surround a wave's use of the model, as a `wavelet.engine.asynchronous.tensors.Lend`."""
+        if not self._is_sharded or not self._guard.is_raised:
+            with self._guard.substituting(substitutes):
+                yield
+            return
+        self._guard.lower()  # FSDP2 gathers from the user's own shards
+        try:
+            yield
+        finally:
+            self._raise_guard()
 
     # Called at a drain, and when training resumes.
 
@@ -197,16 +210,17 @@ class UserState:
         if not self._loaded() and not _are_same(self._optimizer_state(), self._states):
             rule.adopt_optimizer(self.optimizer)
         self._buffers.save(self._newest_buffers)
-        self.attributes.look_for_new()
-        self.attributes.look()
         if rule.loss_scale is not None:
             rule.loss_scale.adopt()
 
     def guard(self) -> None:
         """Guard the user's tensors until the next `publish`, because the waves run from now on."""
         self._shown_buffers = self._buffers.values()
-        self._guard.raise_([*self.parameters, *(buffer for buffer in self._shown_buffers if buffer is not None)])
+        self._raise_guard()
         self._states = []
+
+    def _raise_guard(self) -> None:
+        self._guard.raise_([*self.parameters, *(buffer for buffer in self._shown_buffers if buffer is not None)])
 
     def read_buffers(self) -> None:
         """Adopt the buffers that the user has replaced while the waves run."""
@@ -290,6 +304,11 @@ def _before_use(optimizer: Optimizer, show: Callable[[], None]) -> list[Removabl
             show()
 
     return [optimizer.register_state_dict_pre_hook(call), optimizer.register_load_state_dict_pre_hook(call)]
+
+
+def _call_if_raised(guard: Guard, show: Callable[[], None], *_: Any) -> None:
+    if guard.is_raised:
+        show()
 
 
 def _weakly_bound(method: Callable[[], None]) -> Callable[[], None]:

@@ -8,17 +8,15 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from torch import Tensor
+from torch import Tensor, nn
 
 from wavelet._utils.interrupts import living_threads
 from wavelet.devices import Device, HostValue
 from wavelet.engine.asynchronous.ordering import OrderedTurns
-from wavelet.engine.asynchronous.recompute import guard_recomputation, note_recomputation, offer_between_blocks
-from wavelet.engine.asynchronous.replica import Replica
 from wavelet.engine.asynchronous.rules.rule import UpdateRule
+from wavelet.engine.asynchronous.tensors import WaveTensors
 from wavelet.engine.optimizers import HyperParameters
 from wavelet.exchange import Share
-from wavelet.model.compiling import is_compiled
 from wavelet.tape.entry.scopes import leave_alone, on_this_thread
 from wavelet.waves.progress_events import Watcher
 from wavelet.waves.turns import NoProgressError, Stopped
@@ -58,17 +56,17 @@ class WaveTask:
 
 
 class Wave:
-    """One of the K waves: a replica, a thread, and at most one batch in flight.
+    """One of the K waves: its own tensors, a thread, and at most one batch in flight.
 
     Args:
         rule: The update rule, which accumulates this wave's gradients and updates its weights.
         turns: Makes all waves exchange and update one at a time, in batch order, and collects their errors.
     """
 
-    def __init__(self, index: int, replica: Replica, rule: UpdateRule, turns: OrderedTurns, device: Device) -> None:
+    def __init__(self, index: int, tensors: WaveTensors, rule: UpdateRule, turns: OrderedTurns, device: Device) -> None:
         self.index = index
         self.name = wave_name(index)
-        self.replica = replica
+        self.tensors = tensors
         self.doing = "waiting for a batch"
         self.num_batches = self.num_steps = 0  # num_steps counts all waves' batches, up to this wave's latest
         self._has_updated = False
@@ -119,8 +117,21 @@ class Wave:
 
         self._turns.changed(take)
         if self._here:
-            with note_recomputation(self._turns):
-                self._attempt(lambda: self._work(task))
+            self._attempt(lambda: self._work(task))
+
+    def run_backward(self, task: WaveTask) -> None:
+        """Run a task's backward in the caller's thread and on this wave's tensors, before the task is submitted."""
+        loss, task.loss = task.loss, None
+        self.doing = f"in the backward of batch {task.batch}"
+        assert loss is not None
+        with self._device.running(self.index), self._device.with_all_threads(), self.tensors.installed():
+            self._attempt(loss.backward, task.number)
+
+    def call_with_model(self, function: Callable[[nn.Module], object]) -> None:
+        """In this wave's turn, give a function the model with this wave's tensors."""
+        is_own_thread = self.thread is threading.current_thread()
+        with self._turns.borrowing_model(self._number()) if is_own_thread else nullcontext(), self.tensors.installed():
+            function(self.tensors.model)
 
     def alone(self, doing: str, work: Callable[[], None]) -> None:
         """Run ``work`` in the caller's thread as a turn of this wave.
@@ -139,7 +150,7 @@ class Wave:
 
     def _run(self) -> None:
         self._device.enter_wave(self.index)
-        with guard_recomputation(lambda: self._turns.recompute_lock(self._number())), on_this_thread(leave_alone):
+        with on_this_thread(leave_alone):
             self._attempt(self._work_for_ever)
 
     def _work_for_ever(self) -> None:
@@ -148,14 +159,14 @@ class Wave:
             assert self.task is not None
             self._work(self.task)
 
-    def _attempt(self, work: Callable[[], None]) -> None:
+    def _attempt(self, work: Callable[[], None], number: int = -1) -> None:
         try:
             work()
         except Stopped:
             pass
         except BaseException as error:
             self._explain(error)
-            self._turns.fail(error, -1 if self.task is None else self.task.number)
+            self._turns.fail(error, number if self.task is None else self.task.number)
 
     def _number(self) -> float:
         return math.inf if self.task is None else self.task.number
@@ -167,7 +178,10 @@ class Wave:
             exchanges = task.updates and self._rule.exchanges(self.index)
             with self._rule.exchange.backward(self.index) if exchanges else nullcontext():
                 if loss is not None:
-                    with self._reporting_gradients() if self.listener else nullcontext():
+                    with (
+                        self._reporting_gradients() if self.listener else nullcontext(),
+                        self.tensors.installed() if self._here else nullcontext(),
+                    ):
                         loss.backward()
             del loss
             self.in_backward = False
@@ -198,7 +212,7 @@ class Wave:
                 self.listener(index)
 
         with ExitStack() as hooks:
-            for index, parameter in enumerate(self.replica.parameters):
+            for index, parameter in enumerate(self.tensors.parameters):
                 if parameter.requires_grad:
                     hooks.enter_context(parameter.register_post_accumulate_grad_hook(partial(report, index)))
             yield
@@ -211,21 +225,20 @@ class Wave:
         if hasattr(error, "add_note"):
             error.add_note(f"raised {self.doing} on the {self.name}")
             if "out of memory" in str(error).lower():
-                error.add_note("Each wave holds a replica and activations. Pass budget=, or use update='synchronous'.")
+                error.add_note("Each wave holds weights and activations. Pass budget=, or use update='synchronous'.")
 
 
 class WaveGroup:
     """K waves that share a rule, a device and their turns.
 
     Args:
-        replicas: One replica per wave.
+        tensors: Each wave's weights and buffers.
         timeout: The seconds without progress after which a wait raises.
     """
 
-    def __init__(self, replicas: Sequence[Replica], rule: UpdateRule, device: Device, timeout: float) -> None:
+    def __init__(self, tensors: Sequence[WaveTensors], rule: UpdateRule, device: Device, timeout: float) -> None:
         self.turns = OrderedTurns(timeout)
-        self._offers = False
-        self.waves = waves = [Wave(index, replica, rule, self.turns, device) for index, replica in enumerate(replicas)]
+        self.waves = waves = [Wave(index, own, rule, self.turns, device) for index, own in enumerate(tensors)]
         self.turns.doing = lambda: "; ".join(f"the {wave.name} is {wave.doing}" for wave in waves)
 
     @property
@@ -252,7 +265,7 @@ class WaveGroup:
         return any(wave.in_backward for wave in self.waves)
 
     def is_callers_thread(self) -> bool:
-        """Whether this thread submits the batches. Only that thread may lend the recomputation lock."""
+        """Whether this thread submits the batches. Only that thread may lend the model."""
         return self.turns.caller == threading.get_ident()
 
     def take_over(self) -> bool:
@@ -282,14 +295,6 @@ class WaveGroup:
         if all(alive) and not self.is_wave_thread() and self.take_over():
             with suppress(NoProgressError):
                 self.turns.wait(lambda: self.idle)
-
-    def offer_between_blocks(self) -> None:
-        """Once the model is known to recompute, let the caller lend the recomputation lock at block boundaries too."""
-        needs = self.num_waves > 1 and self.turns.recomputes and not self._offers
-        if needs and not is_compiled(self.waves[0].replica.model):
-            self._offers = True
-            for wave in self.waves:
-                offer_between_blocks(self.turns, wave.replica.model)
 
     def stop(self) -> list[Wave]:
         """Stop and join the threads, and return the waves whose threads hang and are abandoned."""

@@ -144,7 +144,6 @@ class Options:
     after_update: Callable[[nn.Module], object] | None
     compile: bool
     streams: str
-    replicate: Callable[[], nn.Module] | None
     timeout: float
     memory_limit: Request | None
     exchange: Choice | None

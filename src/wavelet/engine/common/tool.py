@@ -1,6 +1,6 @@
 """The hooks through which an integration, such as Trainer's, adapts an asynchronous engine to its loss function."""
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -14,15 +14,10 @@ class Words:
     Args:
         weight: How to report the count that a loss is a mean over, such as tokens, with a placeholder for the count.
         whole: How to give each wave a whole batch, with a placeholder for the number of batches.
-        model: Which model object the loss must be computed with.
     """
 
     weight: str = "return {} as 'weight'"
     whole: str = "divide=False and accumulate={}"
-    model: str = (
-        "A loss must be computed with the model that loss(model, batch) is given; if it is, a copy of the model calls "
-        "the original, so pass replicate="
-    )
 
 
 class Tool:
@@ -37,11 +32,7 @@ class Tool:
     words = Words()
     wants_fast_path = False
 
-    def unused_modules(self, replica: nn.Module) -> Collection[nn.Module]:
-        """Return the modules of a replica that never run, because the user's own modules run in their place."""
-        return ()
-
-    def begin_part(self, replica: nn.Module, batch: Any) -> None:
+    def begin_part(self, batch: Any) -> None:
         """Run before the first call of the loss for a wave's part of a batch."""
 
     def against_extra_calls(self) -> str:
@@ -73,5 +64,5 @@ def tool_of(loss: Any) -> Tool:
 
 
 def without_tool(loss: Any) -> Any:
-    """Return the loss function without its integration's hooks, so that a trial on copies of the model logs nothing."""
+    """Return the loss function without its integration's hooks, so that a trial logs nothing."""
     return loss.call if type(loss) is ToolLoss else loss

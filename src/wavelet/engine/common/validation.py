@@ -128,7 +128,6 @@ def check_objects(
     scheduler: Any,
     grad_scaler: object,
     after_update: object,
-    replicate: object,
 ) -> None:
     """Refuse objects of the wrong kind, and schedulers that the engine cannot step.
 
@@ -148,8 +147,6 @@ def check_objects(
             f"loss is a {type(loss).__name__}, which takes outputs and targets: give a function of (model, batch) that "
             "runs the model and calls it."
         )
-    if replicate is not None and (isinstance(replicate, nn.Module) or not callable(replicate)):
-        raise ValueError(f"replicate is a {type(replicate).__name__}: it must be a function that builds a fresh model.")
     if after_update is not None and not callable(after_update):
         raise ValueError(f"after_update is a {type(after_update).__name__}: it must be a function of a model.")
     if grad_scaler is not None and not isinstance(grad_scaler, torch.amp.GradScaler):

@@ -131,7 +131,7 @@ class Chooser:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore what `state_dict` returned."""
-        self.findings.clear()  # in place, since the runners of all replicas share them
+        self.findings.clear()  # in place, since the runners of all waves share them
         self.findings.update((kind, Finding.from_state(stored)) for kind, stored in state.items())
 
     def _dealt(self, context: BatchContext) -> Split:

@@ -36,7 +36,7 @@ logger = logging.getLogger("wavelet")
 
 
 class Runner:
-    """Adds the gradient of a batch to ``.grad``. Under an asynchronous rule, each replica has a runner.
+    """Adds the gradient of a batch to ``.grad``. Under an asynchronous rule, each wave has a runner.
 
     Args:
         clock: The engine's clock of checks and measurements.

@@ -37,7 +37,7 @@ class SynchronousRuntime(Runtime):
     """
 
     def __init__(self, model: nn.Module, optimizer: Optimizer, scheduler: Any, options: Options, waves: int) -> None:
-        check_fabric(model, on_replicas=False)
+        check_fabric(model, is_asynchronous=False)
         super().__init__(model, optimizer, scheduler, options)
         self.waves = waves
         self._core = EngineCore(model, optimizer, options, waves, self.rehearsals)

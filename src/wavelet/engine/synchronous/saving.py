@@ -24,7 +24,7 @@ def save(model: Model, optimizer: Optimizer, scale: LossScale | None) -> dict[st
     weights = [local(parameter).detach() for parameter in model.parameters]
     if _has_shards(model):
         optimizer_state = map_state(optimizer_state, local)
-    # The format has a list of replicas, of which this runtime has one.
+    # The format has a list of sets of weights, of which this runtime has one.
     return {
         "weights": [weights],
         "optimizer": kind(optimizer),

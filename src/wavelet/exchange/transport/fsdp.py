@@ -2,7 +2,6 @@
 
 import sys
 from collections.abc import Sequence
-from datetime import timedelta
 from typing import Any
 
 import torch
@@ -37,31 +36,18 @@ def reshard(model: nn.Module) -> None:
         module.reshard()
 
 
-def send_both_ways(model: nn.Module, group: dist.ProcessGroup | None = None, timeout: float | None = None) -> None:
-    """Replace FSDP2's all-gather and reduce-scatter by versions that send and receive at the same time on CPUs.
-
-    Args:
-        model: A model to which ``fully_shard`` has been applied.
-        group: The process group to use, or None for the group of ``fully_shard``.
-        timeout: The seconds to wait for an unresponsive rank, or None for the group's timeout.
-    """
+def send_both_ways(model: nn.Module) -> None:
+    """Replace FSDP2's all-gather and reduce-scatter by versions that send and receive at the same time on CPUs."""
     for number, module in enumerate(_sharded_modules(model)):
-        module.set_custom_all_gather(_Gather(group, number, timeout))
-        module.set_custom_reduce_scatter(_Reduce(group, number, timeout))
+        module.set_custom_all_gather(_Gather(number))
+        module.set_custom_reduce_scatter(_Reduce(number))
 
 
 class _Collective:
-    """The base class of custom FSDP2 collectives, which can run in another process group.
+    """The base class of custom FSDP2 collectives, for the sharded block with the index ``number``."""
 
-    Args:
-        group: The process group to use, or None for the group that FSDP2 passes.
-        number: The index of the sharded block whose weights or gradients are exchanged.
-        timeout: The timeout in seconds, or None for the group's timeout.
-    """
-
-    def __init__(self, group: dist.ProcessGroup | None, number: int, timeout: float | None) -> None:
-        self._group, self._number = group, number
-        self._timeout = () if timeout is None else (timedelta(seconds=timeout),)
+    def __init__(self, number: int) -> None:
+        self._number = number
 
     def allocate(self, size: Any, *, dtype: torch.dtype, device: torch.device) -> Tensor:
         return torch.empty(*size, dtype=dtype, device=device)
@@ -84,7 +70,7 @@ class _Collective:
         try:
             for work in works:
                 assert work is not None
-                work.wait(*self._timeout)
+                work.wait()
         except RuntimeError as error:
             raise ExchangeError(
                 "a rank has failed, or did not use the same block of the sharded model in time: all must use the same "
@@ -94,7 +80,6 @@ class _Collective:
 
 class _Gather(_Collective):
     def __call__(self, output_tensor: Tensor, input_tensor: Tensor, group: Any, async_op: bool = False) -> Any:
-        group = self._group or group
         if not input_tensor.is_cpu:
             return dist.all_gather_single(output_tensor, input_tensor, group=group, async_op=async_op)
         self._swap([input_tensor] * group.size(), output_tensor.chunk(group.size()), group)
@@ -103,7 +88,6 @@ class _Gather(_Collective):
 
 class _Reduce(_Collective):
     def __call__(self, output_tensor: Tensor, input_tensor: Tensor, group: Any, op: Any, async_op: bool = False) -> Any:
-        group = self._group or group
         if not input_tensor.is_cpu:
             return dist.reduce_scatter_single(output_tensor, input_tensor, op=op, group=group, async_op=async_op)
         average = op == dist.ReduceOp.AVG

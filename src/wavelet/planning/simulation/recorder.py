@@ -20,7 +20,7 @@ from torch.optim import Optimizer
 
 from wavelet.devices import move, num_samples
 from wavelet.devices.device import autocasting
-from wavelet.engine.autotune import copies, untouched
+from wavelet.engine.autotune import trial, untouched
 from wavelet.engine.optimizers import optimizer_step
 from wavelet.engine.synchronous.runtime import SynchronousRuntime
 from wavelet.engine.wavelet import Wavelet
@@ -39,8 +39,8 @@ def record_workloads(
     model: nn.Module, optimizer: Optimizer, loss: Any, batches: Sequence[Any], **options: Any
 ) -> dict[str, Workload]:
     """Measure the ``"plain"`` loop and the ``"default"`` in turn on a copy, with the same optimizer kernel."""
-    with untouched(model):
-        make = partial(Recorder, *copies(model, optimizer, None), loss, fused=True, **options)
+    with untouched(model), trial(model, optimizer) as own:
+        make = partial(Recorder, model, own, loss, fused=True, **options)
         plain, default = make(waves=1, microbatches=None), make()
         with plain.engine, default.engine:
             for batch in (batches[0], *batches):

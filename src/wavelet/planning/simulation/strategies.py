@@ -231,7 +231,7 @@ def _coarse_share(num_ranks: int) -> float:
 
 
 def waves(num_waves: int, bucket_bytes: float, interlock: Interlock | None = None) -> SimulatedStrategy:
-    """Model staggered replicas, in which each forward runs beside the backwards of earlier batches.
+    """Model staggered waves, in which each forward runs beside the backwards of earlier batches.
 
     Forwards, exchanges and updates each keep the order of the batches.
 

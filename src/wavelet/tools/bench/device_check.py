@@ -5,6 +5,7 @@ update, so that they differ only in the forward and the backward. Only the paper
 copy of the model and SGD with a learning rate of zero.
 """
 
+import copy
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass
@@ -20,7 +21,6 @@ from wavelet.devices import move
 from wavelet.devices.allocator import MemoryReuse
 from wavelet.devices.device import autocasting
 from wavelet.engine import Wavelet
-from wavelet.engine.autotune import copies
 from wavelet.jobs import Job
 from wavelet.microbatches.independence import TOLERANCE_IN_16_BITS, TOLERANCE_ON_GPU
 from wavelet.model.loss import split_result
@@ -193,7 +193,7 @@ def _fast_half() -> torch.dtype:
 
 
 def _with_papers_rule(job: Job, dtype: torch.dtype | None) -> Wavelet:
-    model, _ = copies(job.model, job.optimizer, None)
+    model = copy.deepcopy(job.model)
     optimizer = torch.optim.SGD([parameter for parameter in model.parameters() if parameter.requires_grad], lr=0.0)
     return Wavelet(model, optimizer, job.loss, autocast=dtype, update="neighbour", microbatches=1, streams="separate")
 

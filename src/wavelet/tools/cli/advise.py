@@ -83,7 +83,7 @@ def advise(
     under the default and to 2.1 under LocalSGD, the cost is 5%. The loss is that of the validation data, or else of the
     next eight training batches. Among the systems within the tolerance, the command recommends the first that is within
     10% of the fastest. The model must not be wrapped in DDP or FSDP, and the asynchronous rules need memory for their
-    replicas.
+    waves.
     """
     if unused := given(context, *(("seconds",) if num_ranks() > 1 else ("steps", "tolerance"))):
         raise CommandError(
@@ -263,7 +263,7 @@ def _measure(
         factories = {system: losses.noting(system, make) for system, make in factories.items()}
     with measuring(f"{job.name}, {job.samples_per_batch} samples a batch", ROUNDS * len(factories)) as bar:
         batches = first_batches(job, 16)
-        rates = compare(factories, job.model, job.optimizer, None, batches, seconds, lambda: bar.update(next(done)))
+        rates = compare(factories, job.model, job.optimizer, batches, seconds, lambda: bar.update(next(done)))
     return {system: rate * job.samples_per_batch for system, rate in rates.items()}, schedules
 
 

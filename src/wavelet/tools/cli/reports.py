@@ -14,7 +14,6 @@ from torch.utils.checkpoint import checkpoint
 
 from wavelet._utils.text.tables import significant
 from wavelet._utils.text.terminal import command_line
-from wavelet.engine.asynchronous.recompute import blocks_of
 from wavelet.engine.measure import first_samples, profile
 from wavelet.jobs import Job
 from wavelet.planning.simulation.recorder import record_workloads
@@ -170,10 +169,17 @@ def _one_wave(found: Profile) -> tuple[int, float]:
 def _checkpointed(model: nn.Module) -> nn.Module:
     """Return a copy of the model with activation checkpointing around each block."""
     model_copy = copy.deepcopy(model)
-    for block in blocks_of(model_copy):
+    for block in _blocks_of(model_copy):
         forward = block.forward
         block.forward = _with_checkpoint(forward)
     return model_copy
+
+
+def _blocks_of(model: nn.Module) -> list[nn.Module]:
+    """Return the children of a model, with those of its containers in their place, or else the model itself."""
+    containers = nn.Sequential, nn.ModuleList, nn.ModuleDict
+    groups = [_blocks_of(child) if isinstance(child, containers) else [child] for child in model.children()]
+    return list(dict.fromkeys(block for group in groups for block in group)) or [model]
 
 
 def _with_checkpoint(forward: Any) -> Any:

@@ -10,7 +10,7 @@ from statistics import median
 from typing import Any, NamedTuple
 
 from wavelet._utils.text.tables import Table, mebibytes, significant
-from wavelet.engine.autotune import copies, untouched
+from wavelet.engine.autotune import trial, untouched
 from wavelet.exchange import Alone
 from wavelet.jobs import Job
 from wavelet.jobs.loops import WavesLoop
@@ -54,10 +54,9 @@ class Tried(NamedTuple):
 
 @contextmanager
 def copy_of(job: Job) -> Iterator[Job]:
-    """Yield a copy to measure on, which has no scheduler. The random state is restored afterwards."""
-    with untouched(job.model):
-        model, optimizer = copies(job.model, job.optimizer, None)
-        yield replace(job, model=model, optimizer=optimizer, scheduler=None)
+    """Yield the job with copies of its weights, and without its scheduler. The random state is restored afterwards."""
+    with untouched(job.model), trial(job.model, job.optimizer) as optimizer:
+        yield replace(job, optimizer=optimizer, scheduler=None)
 
 
 def try_budget(job: Job, batch: Any, name: str, *, steps: int = 4, **options: Any) -> Tried:
@@ -99,12 +98,12 @@ def tradeoff_table(found: Sequence[Tried]) -> Table:
     """Return the table of speed and memory for each measured budget."""
     numbers = ("step MiB", "samples/s", "microbatches", "waves")
     table = Table("Speed against memory, measured on the first batch", ("budget", *numbers), numbers=numbers)
-    for trial in found:
+    for tried in found:
         table.row(
-            trial.name,
-            mebibytes(trial.plan.peak_step_bytes),
-            significant(trial.samples_per_second),
-            str(trial.schedule.microbatches),
-            str(trial.schedule.waves),
+            tried.name,
+            mebibytes(tried.plan.peak_step_bytes),
+            significant(tried.samples_per_second),
+            str(tried.schedule.microbatches),
+            str(tried.schedule.waves),
         )
     return table

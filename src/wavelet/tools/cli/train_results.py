@@ -88,7 +88,7 @@ def draw(
             raise CommandError(f"a copy of the model could not be recorded ({error}): give --budget 2x") from error
         tell("The timeline shows a copy that repeated one batch after the run; with --budget it shows the run itself.")
         if schedule.overlap == "exchange":
-            tell("Unlike the run, that copy had staggered replicas, and no fast path.")
+            tell("Unlike the run, that copy had staggered waves, and no fast path.")
     if plan is None or schedule is None or not spans:
         raise CommandError(_TOO_SHORT)
     if traced:

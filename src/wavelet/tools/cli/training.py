@@ -334,7 +334,7 @@ def replay(job: Job, batch: Any, schedule: Schedule, update: str, accumulate: in
     measured more closely, but only ample bytes allow skipping and the image kernels.
     """
     options: dict[str, Any] = {"microbatches": schedule.microbatches, "trim": schedule.trimmed, **switches_of(schedule)}
-    if update != "synchronous":  # under a budget, an asynchronous rule has staggered replicas
+    if update != "synchronous":  # under a budget, an asynchronous rule has staggered waves
         options = {"update": update, "accumulate": accumulate}
     needs_ample_room = any(options.get(name) for name in ("skip", "channels_last", "fast_convolutions"))
     budget = "auto" if needs_ample_room else f"{schedule.waves + 1}x"

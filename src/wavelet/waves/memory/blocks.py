@@ -36,16 +36,11 @@ class Call:
 
 
 class CallRecorder(Watcher):
-    """Records the module calls of a forward. Run the step inside `recording`, and then read `tree`.
-
-    ``under_autocast`` then says whether any of the calls ran under autocast.
-    """
+    """Records the module calls of a forward. Run the step inside `recording`, and then read `tree`."""
 
     def __init__(self, model: nn.Module, device: torch.device) -> None:
         self._model = model
         self._heap = record_heap(device)
-        self._kind = device.type
-        self.under_autocast = False
 
     @contextmanager
     def recording(self) -> Iterator[None]:
@@ -61,7 +56,6 @@ class CallRecorder(Watcher):
 
     def _before(self, name: str, _inputs: object, _named: object) -> None:
         self._heap.mark(f"<{name}")
-        self.under_autocast = self.under_autocast or torch.is_autocast_enabled(self._kind)
 
     def forward_done(self) -> None:
         self._heap.mark(_FORWARD_DONE)

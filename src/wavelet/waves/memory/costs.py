@@ -34,14 +34,14 @@ def overhead_bytes(profile: Profile) -> int:
 
 
 def resting_bytes(profile: Profile, waves: int, update: str, accumulate: int) -> int:
-    """Return the bytes of replicas, optimizer states and buffers, and what rule and exchange keep between updates."""
+    """Return the bytes of weights, optimizer states and buffers, and what rule and exchange keep between updates."""
     weights, states, gradients = rule_named(update).holds(waves, accumulate)
     return (
         weights * (profile.parameter_bytes - profile.shared_bytes)
         + profile.shared_bytes
         + states * profile.optimizer_bytes
         + gradients * profile.gradient_bytes
-        + (waves + 2) * profile.buffer_bytes  # one copy per replica, the user's model and the snapshot
+        + (waves + 2) * profile.buffer_bytes  # one copy per wave, the user's model and the snapshot
         + (waves + 1 if waves > 1 else 1) * profile.library_bytes  # one per wave's thread, and the caller's
         + profile.exchange_bytes
     )

@@ -168,8 +168,3 @@ class WatchedForwards:
             else:
                 vars(module)["forward"] = own
         self._modules.clear()
-
-
-def is_watched(module: nn.Module) -> bool:
-    """Whether `WatchedForwards` has replaced a module's forward. A copy of the module keeps that replacement."""
-    return hasattr(vars(module).get("forward"), "may_be_bypassed")

@@ -7,8 +7,6 @@ then the number of blocks that its backward has finished, and one more than all 
 import math
 from collections.abc import Sequence
 
-import torch
-
 from wavelet.devices import Device
 from wavelet.waves.memory.interlock import Chain, Interlock
 from wavelet.waves.progress_events import Event, Watcher
@@ -61,7 +59,7 @@ class Passage(Watcher):
             if position > self._passed[back]:
                 if passage.position < position:
                     self._note("waits", block)
-                    passage.wait_for(position, casting=block > 1 and self._casts())
+                    passage.wait_for(position)
                 self._device.follow(passage.order_of(position), self._wave)
                 self._passed[back] = position
         self._note("starts", block)
@@ -90,32 +88,23 @@ class Passage(Watcher):
         self._note("update_done", self._done)
         self._reach(self._done)
 
-    def wait_for(self, position: int, *, casting: bool) -> None:
+    def wait_for(self, position: int) -> None:
         """Block the caller's thread until this batch has reached ``position``.
 
         Args:
             position: The position that the backward must reach; see `wavelet.waves.memory.interlock`.
-            casting: Whether the waiting forward is inside autocast.
 
         Raises:
-            ValueError: A backward needs to recompute while the forward waits inside autocast.
             BaseException: A wave has failed with this error meanwhile.
         """
         self._wanted = position
         self._turns.wait(
             lambda: self.position >= position,
             lambda: "a forward waits for memory that the previous microbatch still holds",
-            casting=casting,
         )
         self._wanted = _NO_WAITER
-        if self.position >= position:
-            return
-        if self._turns.failure is not None:
+        if self.position < position and self._turns.failure is not None:
             raise self._turns.failure
-        raise ValueError(
-            "the model recomputes in its backward (activation checkpointing) under autocast, which it did not when the "
-            "plan was made: make the engine, or the plan, after checkpointing is switched on."
-        )
 
     def order_of(self, position: int) -> object:
         """Return the device event that later launches must wait for to run after ``position``."""
@@ -128,9 +117,6 @@ class Passage(Watcher):
         self.position = position
         if position >= self._wanted:
             self._turns.reached()
-
-    def _casts(self) -> bool:
-        return torch.is_autocast_enabled(self._device.device.type)
 
     def _note(self, what: str, where: int) -> None:
         if self._log is not None:

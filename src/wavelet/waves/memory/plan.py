@@ -153,7 +153,7 @@ def make_plan(
     for count in sorted(profile.timings):
         try:
             plan = _plan_for(profile, allowed, count, update, accumulate)
-        except BudgetError as error:  # the replicas of more waves may leave too little step memory
+        except BudgetError as error:  # the weights of more waves may leave too little step memory
             refusal = refusal or error
             continue
         if best is None or plan.samples_per_second > WORTH_A_WAVE * best.samples_per_second:

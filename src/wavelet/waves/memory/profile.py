@@ -106,7 +106,7 @@ class Profile:
         smaller: The memory of a smaller batch, if one was measured.
         library_bytes: The workspace that libraries keep for each thread that launches GPU kernels.
         exchange_bytes: The size of the communication buffers between updates; 0 on a single rank.
-        shared_bytes: The size of the frozen parameters, which the replicas of an asynchronous rule share.
+        shared_bytes: The size of the frozen parameters, which the waves of an asynchronous rule share.
     """
 
     model: str

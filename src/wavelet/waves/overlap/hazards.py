@@ -13,7 +13,6 @@ such an array or such a hook runs alone.
 
 import weakref
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
 from typing import Any
 
 import torch
@@ -22,6 +21,7 @@ from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 
 from wavelet._utils._torch.ambient import Bystander
+from wavelet._utils._torch.backward_hooks import is_wavelets
 from wavelet._utils._torch.dropped_arguments import with_dropped_arguments
 from wavelet._utils._torch.interception import without_modes
 from wavelet._utils._torch.tensors import is_operator
@@ -78,7 +78,7 @@ class Hazards(TorchFunctionMode, Bystander):
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = with_dropped_arguments(func, kwargs) or {}
         self._before_call()
-        if func is Tensor.register_hook and not _is_own(*args[1:], **kwargs):
+        if func is Tensor.register_hook and not is_wavelets(*args[1:], **kwargs):
             self._has_hook = True
         if self._disturbs(func, args, kwargs):
             with without_modes():
@@ -100,12 +100,6 @@ class Hazards(TorchFunctionMode, Bystander):
             return False
         with without_modes():
             return any(storage in self._storages for storage in _storages_of(written))
-
-
-def _is_own(hook: Callable[..., Any]) -> bool:
-    """Whether a gradient hook is Wavelet's. Those read nothing that a later forward changes."""
-    function = hook.func if isinstance(hook, partial) else hook
-    return str(getattr(function, "__module__", "")).startswith("wavelet.")
 
 
 def _storages_of(tensors: Iterable[Tensor]) -> set[torch.UntypedStorage]:

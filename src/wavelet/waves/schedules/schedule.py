@@ -51,7 +51,7 @@ class Schedule:
         batches: How many whole batches of one update have overlapped, this one included. The ``microbatch`` of an
             action is then the index of a batch.
         overlap: The work of a batch that overlaps the next batch under an asynchronous rule. ``"backward"``, for
-            staggered replicas, means the backward and all that follows. ``"exchange"`` means at most the exchange and
+            staggered waves, means the backward and all that follows. ``"exchange"`` means at most the exchange and
             the update, after a forward and backward with all threads. It is empty if nothing can overlap.
         optimizations: The optimizations that suit the model. Each says that it is on, or gives a cause and a remedy.
     """

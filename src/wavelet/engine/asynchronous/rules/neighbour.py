@@ -19,9 +19,9 @@ from wavelet.engine.optimizers.hyper_parameters import HyperParameters
 
 
 class Neighbour(UpdateRule):
-    """Keeps one replica and one optimizer per wave. The gradient of a missing predecessor counts as zero.
+    """Keeps one set of weights and one optimizer per wave. The gradient of a missing predecessor counts as zero.
 
-    ``weights[wave]`` lists a wave's parameters, and ``newest`` is the wave that has updated last. Since the replicas
+    ``weights[wave]`` lists a wave's parameters, and ``newest`` is the wave that has updated last. Since the waves
     drift apart, a wave averages with its predecessor after every ``settings.resync`` of its own updates.
     """
 

@@ -97,7 +97,7 @@ def _start_group(
     written = start("written")
     waiting[:] = [row for row in waiting if row in written["suitable"]]
     while waiting:
-        # Replicas take up to twice the written loop's memory, and the running processes need room to grow.
+        # Two waves take up to twice the written loop's memory, and the running processes need room to grow.
         needed = written["peak_resident_bytes"] * (3 if waiting[0] == "predicted" else 2)
         if len(workers) > 1 and (comparison.task.device != "cpu" or available_bytes(torch.device("cpu")) < needed):
             break

@@ -9,7 +9,6 @@ from functools import partial
 from typing import Any
 
 import torch
-from accelerate.utils import convert_outputs_to_fp32
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from transformers import TrainerCallback
@@ -18,14 +17,14 @@ from wavelet._utils._torch.optimizers import as_step_of, mark_stepped
 from wavelet._utils.attributes import replaced_attributes
 from wavelet.devices.gradients import has_gradients
 from wavelet.engine import Wavelet
-from wavelet.engine.asynchronous.runtime import ReplicaRuntime
+from wavelet.engine.asynchronous.runtime import AsynchronousRuntime
 from wavelet.engine.common.tool import Tool, ToolLoss, Words
 from wavelet.engine.optimizers import rule_named
 from wavelet.integrations import trl
 from wavelet.integrations.gradient import RecordedBatch
 from wavelet.integrations.recording import Recording
-from wavelet.integrations.tools import is_check_copy, refuse_asynchronous, rule_of
-from wavelet.integrations.trainer_steps import is_defined_in, recording_logs
+from wavelet.integrations.tools import is_trying, refuse_asynchronous, rule_of
+from wavelet.integrations.trainer_steps import recording_logs
 from wavelet.model.loss import num_targets
 
 _OWN_BACKWARD = (
@@ -38,7 +37,7 @@ class AsynchronousTrainerSteps(Tool):
     """Takes over the backward, the clipping and the optimizer step of a Trainer, until ``stack`` closes.
 
     Attributes:
-        is_trying: Whether the loss is running for a check on a copy of the model, so that nothing is logged.
+        is_trying: Whether the loss is running for a check, so that nothing is logged.
         norm: A function that returns the last gradient norm; None while the loss runs.
 
     Raises:
@@ -48,7 +47,6 @@ class AsynchronousTrainerSteps(Tool):
     words = Words(
         weight="override loss_weight(inputs) to give {}",
         whole="gradient_accumulation_steps={} and wavelet_options={{'divide': False}}",
-        model="compute_loss must use the model that it is given, and not self.model",
     )
 
     def __init__(self, trainer: Any, optimizer: Optimizer, options: dict[str, Any], stack: ExitStack) -> None:
@@ -93,16 +91,16 @@ class AsynchronousTrainerSteps(Tool):
         self.norm = lambda: step.grad_norm
         if window < whole and trainer.accelerator.sync_gradients:
             self.engine.flush()  # the last update of an epoch has fewer batches
-            assert isinstance(self.engine.runtime, ReplicaRuntime)
+            assert isinstance(self.engine.runtime, AsynchronousRuntime)
             self.norm = self.engine.runtime.last_norm
         share = 1 / window
         if num_items is not None and num_items_in_batch is not None:
             share = self._num_averaging * num_items / (float(num_items_in_batch) or math.nan)
         return torch.tensor(step.loss * share, device=trainer.args.device)
 
-    def begin_part(self, replica: nn.Module, batch: Any) -> None:
+    def begin_part(self, batch: Any) -> None:
         self._metrics: trl.Parts = {}
-        self._part = RecordedBatch(self.engine.runtime, batch, partial(self._compute, replica))
+        self._part = RecordedBatch(self.engine.runtime, batch, self._compute)
 
     def end_part(self, loss: Tensor, outputs: Mapping[str, Any], microbatches: int) -> Mapping[str, Any]:
         _, recordings = self._part.finish(loss, outputs, microbatches)
@@ -122,16 +120,16 @@ class AsynchronousTrainerSteps(Tool):
         self._taken.append(loss)
 
     def _loss(self, model: nn.Module, inputs: dict[str, Any]) -> Any:
-        if not is_check_copy(self.engine, model):
+        if not is_trying(self.engine):
             return self._part.loss(inputs)
-        # A check's copy keeps its training modes, and must leave the trainer's metrics alone.
+        # A check keeps its training modes, and must leave the trainer's metrics alone.
         with replaced_attributes(model, train=lambda *_: model), trl.separate_metrics(self._trainer):
             loss, weight = self._step_until_backward(model, inputs, is_trying=True)
         return {"loss": loss, "weight": weight}
 
-    def _compute(self, replica: nn.Module, inputs: dict[str, Any], recording: Recording) -> Tensor:
+    def _compute(self, inputs: dict[str, Any], recording: Recording) -> Tensor:
         with recording_logs(self._trainer, inputs, recording, self._metrics):
-            loss, recording.notes["weight"] = self._step_until_backward(replica, inputs, is_trying=False)
+            loss, recording.notes["weight"] = self._step_until_backward(self._trainer.model, inputs, is_trying=False)
         return loss
 
     def _step_until_backward(
@@ -147,11 +145,7 @@ class AsynchronousTrainerSteps(Tool):
         self.is_trying, self.norm = is_trying, None
         taken = self._taken = []
         try:
-            with ExitStack() as stack:
-                if trainer.accelerator.mixed_precision == "bf16":  # Accelerate casts the forward alone
-                    forward = torch.autocast(trainer.args.device.type, torch.bfloat16)(model.forward)
-                    stack.enter_context(replaced_attributes(model, forward=convert_outputs_to_fp32(forward)))
-                (copy.copy(trainer) if is_trying else trainer)._base_training_step()(model, inputs, told)
+            (copy.copy(trainer) if is_trying else trainer)._base_training_step()(model, inputs, told)
         finally:
             trainer.current_gradient_accumulation_steps, self.is_trying = window, False
             self._taken = None
@@ -165,11 +159,6 @@ class AsynchronousTrainerSteps(Tool):
         return loss, weight
 
 
-def _has_loss_that_holds_model(trainer: Any) -> bool:
-    """Whether the trainer's loss comes from sentence-transformers, and so ignores the replica that it is given."""
-    return is_defined_in(trainer.compute_loss, "sentence_transformers")
-
-
 def _check(trainer: Any, optimizer: Optimizer, options: dict[str, Any]) -> None:
     args, precision, waves = trainer.args, trainer.accelerator.mixed_precision, options.get("waves", 2)
     divides = rule_named(rule_of(options)).whole_rounds and args.gradient_accumulation_steps % (
@@ -180,9 +169,7 @@ def _check(trainer: Any, optimizer: Optimizer, options: dict[str, Any]) -> None:
         "torch_compile_backend": args.torch_compile_backend not in (None, "inductor"),
         "torch_compile_mode": args.torch_compile_mode not in (None, "default"),
         "pairs unless gradient_accumulation_steps is a multiple of the waves": trl.has_pairs(trainer) and divides,
-        "a reference model that shares the trained one's layers": trl.switches_adapters(trainer),
         "a trainer that generates its batches": trl.is_a(trainer, "GRPOTrainer", "RLOOTrainer"),
-        "the trainers of sentence-transformers, whose losses hold the model": _has_loss_that_holds_model(trainer),
     }
     refuse_asynchronous(options, optimizer, unsupported)
     for callback in trainer.callback_handler.callbacks:

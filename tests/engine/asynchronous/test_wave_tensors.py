@@ -1,4 +1,4 @@
-"""A replica preserves the model's tied and frozen weights, hooks, attributes and parametrizations."""
+"""Each wave preserves the model's tied and frozen weights, hooks, attributes and parametrizations."""
 
 import warnings
 
@@ -11,11 +11,11 @@ from torch.nn.utils import parametrizations, prune
 import wavelet
 from tests.support import oracle
 from tests.support.models import assert_same, batches, loss, mlp, trained_weights
-from wavelet.engine.asynchronous.replica import make_replicas
+from wavelet.engine.asynchronous.tensors import WaveTensors
 
-from .replicas import compare, each_rule, momentum, small
+from .comparing import compare, each_rule, momentum, small
 
-pytestmark = pytest.mark.usefixtures("on_replicas")
+pytestmark = pytest.mark.usefixtures("asynchronous_rule")
 
 
 class Tied(nn.Module):
@@ -32,11 +32,10 @@ class Tied(nn.Module):
         return self.last(self.second(self.middle(self.first(x))))
 
 
-@pytest.mark.parametrize("replicate", [None, Tied], ids=["deepcopy", "replicate="])
 @each_rule
 @pytest.mark.filterwarnings("ignore:the batch is split")  # the model has BatchNorm
-def test_tied_weights_stay_tied(rule, replicate):
-    model = compare(Tied, rule, replicate=replicate)
+def test_tied_weights_stay_tied(rule):
+    model = compare(Tied, rule)
     assert model.first.weight is model.second.weight
 
 
@@ -93,8 +92,8 @@ def test_a_gradient_on_the_model_is_neither_copied_nor_touched():
     model = small()
     loss(model, batches(1)[0]).backward()
     before = [p.grad.clone() for p in model.parameters()]
-    replica = make_replicas(model, 1)[0]
-    assert all(p.grad is None for p in replica.parameters)
+    tensors = WaveTensors(model)
+    assert all(p.grad is None for p in tensors.parameters)
     with wavelet.Wavelet(model, momentum(model.parameters()), loss) as engine:
         for batch in batches(4):
             engine.step(batch)
@@ -153,7 +152,7 @@ def test_a_hook_on_a_weight_that_was_frozen_later():
 def test_attributes_of_parameters_survive():
     model = small()
     model[0].weight.rate = 0.5
-    assert make_replicas(model, 1)[0].parameters[0].rate == 0.5
+    assert WaveTensors(model).parameters[0].rate == 0.5
 
 
 def test_module_hooks_survive():
@@ -196,10 +195,9 @@ def parametrized():
     )
 
 
-@pytest.mark.parametrize("replicate", [None, parametrized], ids=["deepcopy", "replicate="])
 @each_rule
-def test_parametrizations(rule, replicate):
-    compare(parametrized, rule, replicate=replicate)
+def test_parametrizations(rule):
+    compare(parametrized, rule)
 
 
 def old_spectral_norm():
@@ -207,11 +205,10 @@ def old_spectral_norm():
     return nn.Sequential(nn.utils.spectral_norm(nn.Linear(8, 8)), nn.ReLU(), nn.Linear(8, 4))
 
 
-@pytest.mark.parametrize("replicate", [None, old_spectral_norm], ids=["deepcopy", "replicate="])
 @each_rule
-def test_old_spectral_norm(rule, replicate):
+def test_old_spectral_norm(rule):
     """Its weight is a plain attribute that each forward computes anew; its state is in buffers."""
-    compare(old_spectral_norm, rule, replicate=replicate)
+    compare(old_spectral_norm, rule)
 
 
 def pruned():
@@ -221,12 +218,10 @@ def pruned():
     return model
 
 
-def test_pruned_weights_with_replicate():
+def test_pruned_weights():
     data = batches(8, size=6)
     model = pruned()
-    with wavelet.Wavelet(
-        model, momentum(model.parameters()), loss, update="delayed", waves=1, replicate=pruned
-    ) as engine:
+    with wavelet.Wavelet(model, momentum(model.parameters()), loss, update="delayed", waves=1) as engine:
         for batch in data:
             engine.step(batch)
     plain = pruned()
@@ -245,13 +240,11 @@ def old_weight_norm():
         return nn.Sequential(nn.utils.weight_norm(nn.Linear(8, 8)), nn.ReLU(), nn.Linear(8, 4))
 
 
-@pytest.mark.parametrize("replicate", [None, old_weight_norm], ids=["copied", "built"])
-def test_old_weight_norm(replicate):
-    """It leaves a result on the module, by which deepcopy alone fails (#28594)."""
+def test_old_weight_norm():
     model = old_weight_norm()
     data = batches(8, size=6)
     optimizer = momentum(model.parameters())
-    with wavelet.Wavelet(model, optimizer, loss, update="synchronous", accumulate=2, replicate=replicate) as engine:
+    with wavelet.Wavelet(model, optimizer, loss, accumulate=2) as engine:
         for batch in data:
             engine.step(batch)
     plain = old_weight_norm()
@@ -265,3 +258,26 @@ def test_old_weight_norm(replicate):
             parameter.grad /= 2
         optimizer.step()
     assert_same(trained_weights(model), trained_weights(plain))
+
+
+def test_waves_share_no_storage():
+    model = mlp(depth=1)
+    tensors = [*model.parameters(), *model.buffers()]
+    for own in WaveTensors(model), WaveTensors(model):
+        with own.installed():
+            tensors += [*model.parameters(), *model.buffers()]
+    assert len({tensor.untyped_storage().data_ptr() for tensor in tensors}) == len(tensors)
+
+
+def test_a_weight_that_has_left_its_place_is_named():
+    model = small()
+    tensors = WaveTensors(model)
+    prune.identity(model[0], "weight")
+    with pytest.raises(ValueError, match="no longer has 'weight'"), tensors.installed():
+        pass
+
+
+def test_lazy_and_meta_modules_are_named():
+    for model, word in ((nn.Sequential(nn.LazyLinear(4)), "lazy"), (nn.Linear(8, 4, device="meta"), "meta")):
+        with pytest.raises(ValueError, match=word):
+            wavelet.Wavelet(model, momentum(model.parameters()), loss)

@@ -1,11 +1,9 @@
 """Runs an Accelerate training loop under an asynchronous update rule."""
 
-import inspect
 import math
 from collections import deque
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
-from functools import partial
 from typing import Any
 
 import torch
@@ -18,7 +16,7 @@ from wavelet._utils.attributes import replaced_attributes
 from wavelet.engine import Wavelet
 from wavelet.engine.common.options import LossFunction, asks_for_plain_forwards
 from wavelet.engine.common.step import Step
-from wavelet.engine.common.tool import Tool, ToolLoss, Words
+from wavelet.engine.common.tool import Tool, ToolLoss
 from wavelet.integrations.gradient import RecordedBatch
 from wavelet.integrations.recording import Recording
 from wavelet.integrations.tools import refuse_asynchronous
@@ -36,10 +34,6 @@ class AsynchronousLoop(Tool):
         ValueError: The accelerator asks for something that the update rule cannot do.
     """
 
-    words = Words(
-        model="A loss must follow from what model(…) gives alone: a penalty on weights, say, belongs into its forward"
-    )
-
     def __init__(
         self,
         accelerator: Accelerator,
@@ -54,7 +48,6 @@ class AsynchronousLoop(Tool):
         accumulate = accelerator.gradient_accumulation_steps
         given = {"waves": 1 if accumulate % 2 else 2, "accumulate": accumulate, "divide": False, **options}
         self._unwrapped = accelerator.unwrap_model(model)
-        self._reaches_model = loss is not None and _reaches(loss, model, self._unwrapped)
         self.wants_fast_path = loss is not None and not asks_for_plain_forwards(options)
         self._users_loss = loss
         self._result: Any = None
@@ -86,7 +79,7 @@ class AsynchronousLoop(Tool):
     @property
     def takes_batch(self) -> bool:
         """Whether `backward` may gain anything, and no forward of the loop awaits its own backward."""
-        has_fast_path = self.engine.runtime.options.tuning.switches is not None and not self._reaches_model
+        has_fast_path = self.engine.runtime.options.tuning.switches is not None
         return has_fast_path and self._model.training and self._step is None
 
     def backward(self, batch: Any) -> Any:
@@ -101,18 +94,12 @@ class AsynchronousLoop(Tool):
         self._end_batch(step)
         return result
 
-    def begin_part(self, replica: nn.Module, batch: Any) -> None:
+    def begin_part(self, batch: Any) -> None:
         if self._is_in_backward:
-            self._part = RecordedBatch(
-                self.engine.runtime, batch, partial(self._compute, _wrapped_like(self._model, replica))
-            )
+            self._part = RecordedBatch(self.engine.runtime, batch, self._compute)
 
     def against_extra_calls(self) -> str:
-        if self._is_in_backward:
-            return ""
-        if self._reaches_model:
-            return "the fast path needs a loss that uses only the model that it is given, and not the loop's variable"
-        return "the fast path needs loss= and waves.backward(batch)"
+        return "" if self._is_in_backward else "the fast path needs loss= and waves.backward(batch)"
 
     def end_part(self, loss: Tensor, outputs: Mapping[str, Any], microbatches: int) -> Mapping[str, Any]:
         if self._is_in_backward:
@@ -120,22 +107,29 @@ class AsynchronousLoop(Tool):
             del self._part
         return {}
 
-    def _compute(self, model: nn.Module, batch: Any, recording: Recording) -> Any:
+    def _compute(self, batch: Any, recording: Recording) -> Any:
         assert self._users_loss is not None
         recording.notes["weight"] = None  # ``accelerator.backward`` would not get one either
-        return self._users_loss(model, batch)
+        return self._users_loss(self._model, batch)
 
     def _run(self, *args: Any, **kwargs: Any) -> Any:
         """Stand in for the model's forward."""
+        if self._is_in_backward:
+            return self._call_model(*args, **kwargs)
         if not (self._model.training and torch.is_grad_enabled()):
             return self._forward(*args, **kwargs)
-        if self._is_in_backward:  # the loss function calls the loop's model, and not the one that it is given
-            return self._replica(*args, **kwargs)
         self._begin_batch()
         if self._step is not None:  # a further forward for the same loss
-            return self._replica(*args, **kwargs)
+            return self._call_model(*args, **kwargs)
         self._step = greenlet(self.engine.step)  # which runs until `_loss` has the outputs
         return self._resumed((args, kwargs))
+
+    def _call_model(self, *args: Any, **kwargs: Any) -> Any:
+        """Go on with a call of the loop's model, but past a DDP wrapper, in whose place the waves exchange."""
+        if self._model is not self._unwrapped:
+            return self._unwrapped(*args, **kwargs)
+        is_compiled = self._model.forward != self._run
+        return (self._model.forward if is_compiled else self._forward)(*args, **kwargs)
 
     def _begin_batch(self) -> None:
         if self._is_updated:
@@ -151,13 +145,12 @@ class AsynchronousLoop(Tool):
                 )
             self._leave_out()
 
-    def _loss(self, replica: nn.Module, batch: Any) -> Any:
+    def _loss(self, model: nn.Module, batch: Any) -> Any:
         """Call the user's function, or go back to the user's loop with the outputs until it has a loss."""
-        self._replica = replica
         if self._is_in_backward:
             return self._part.loss(batch)
         args, kwargs = batch
-        return getcurrent().parent.switch(replica(*args, **kwargs))
+        return getcurrent().parent.switch(self._call_model(*args, **kwargs))
 
     def _backward(self, loss: Tensor, **_: Any) -> None:
         if self._step is None:
@@ -210,23 +203,3 @@ class AsynchronousLoop(Tool):
         if self._ended and (norm := self._ended[0].grad_norm) is not None:  # an epoch's short last update has None
             self._norm = norm
         return torch.tensor(self._norm)
-
-
-def _reaches(loss: LossFunction, *models: nn.Module) -> bool:
-    """Whether the loss can use a part of the loop's model, which has no weights while a wave's batch is running."""
-    if not inspect.isfunction(loss):  # an object may hold anything
-        return True
-    variables = inspect.getclosurevars(loss)
-    parts = {id(part) for model in models for part in (*model.modules(), *model.parameters(), *model.buffers())}
-    return any(id(value) in parts for value in (*variables.nonlocals.values(), *variables.globals.values()))
-
-
-def _wrapped_like(model: nn.Module, replica: nn.Module) -> nn.Module:
-    """If ``model`` is DDP, give the replica a wrapper that only calls it, since a loss may use ``model.module``."""
-    if not isinstance(model, nn.parallel.DistributedDataParallel):
-        return replica
-    wrapper = object.__new__(type(model))
-    nn.Module.__init__(wrapper)
-    wrapper.module = replica
-    vars(wrapper)["forward"] = replica.__call__
-    return wrapper

@@ -2,35 +2,30 @@
 
 import math
 import warnings
-from collections.abc import Callable, Collection, Mapping
-from contextlib import nullcontext
-from functools import partial
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.optim import Optimizer
 
 from wavelet._utils._torch.optimizers import mark_stepped
 from wavelet._utils._torch.tensors import version_of
+from wavelet._utils.attributes import replaced_attributes
 from wavelet.engine import Wavelet
-from wavelet.engine.asynchronous.hidden_state import refuse_hidden_state
-from wavelet.engine.asynchronous.runtime import ReplicaRuntime
 from wavelet.engine.common.tool import Tool, ToolLoss, Words
 from wavelet.engine.optimizers import rule_named
-from wavelet.integrations.asynchronous.views import metrics_of, view_of
 from wavelet.integrations.gradient import RecordedBatch
 from wavelet.integrations.lightning_steps import recording_logs
 from wavelet.integrations.recording import Recording
-from wavelet.integrations.tools import is_check_copy, refuse_asynchronous
+from wavelet.integrations.tools import is_trying, refuse_asynchronous
 from wavelet.model.loss import detached
 
 
 class AsynchronousLightningSteps(Tool):
     """Takes over the strategy's training step, backward and optimizer step.
 
-    The engine runs ``training_step`` for each wave's part of a batch, on a view of the LightningModule that has the
-    weights of that wave's replica.
+    The engine runs ``training_step`` for each wave's part of a batch, while the module has that wave's weights.
 
     Args:
         is_overridden: Lightning's function that tells whether a module overrides the named hook.
@@ -42,7 +37,6 @@ class AsynchronousLightningSteps(Tool):
     words = Words(
         weight="return {} as 'weight' beside 'loss'",
         whole="accumulate_grad_batches={} and WaveletStrategy(divide=False)",
-        model="training_step must reach its layers as attributes of self, not by a function that holds them",
     )
 
     def __init__(self, module: Any, options: dict[str, Any], is_overridden: Callable[[str, Any], bool]) -> None:
@@ -60,7 +54,6 @@ class AsynchronousLightningSteps(Tool):
                 stacklevel=2,
             )
         self._module, self._precision = module, trainer.precision_plugin
-        self._seen_as: dict[nn.Module, Any] = {}  # the view of each replica
         self._num_open = 0  # batches since the last update
         self._is_stepping = False
         self.engine = Wavelet(
@@ -119,18 +112,9 @@ class AsynchronousLightningSteps(Tool):
         self._num_open = 0
         return result
 
-    def unused_modules(self, replica: nn.Module) -> Collection[nn.Module]:
-        return metrics_of(replica)
-
-    def begin_part(self, replica: nn.Module, batch: Any) -> None:
+    def begin_part(self, batch: Any) -> None:
         self._log_for(batch)
-        is_first = replica not in self._seen_as
-        if is_first:
-            self._seen_as[replica] = view_of(self._module, replica)
-        view, tables = self._seen_as[replica]
-        for table in tables:
-            table.follow()
-        self._part = RecordedBatch(self.engine.runtime, batch, partial(self._compute, view, is_first=is_first))
+        self._part = RecordedBatch(self.engine.runtime, batch, self._compute)
 
     def end_part(self, loss: Tensor, outputs: Mapping[str, Any], microbatches: int) -> Mapping[str, Any]:
         result, _ = self._part.finish(loss, outputs, microbatches)
@@ -140,18 +124,16 @@ class AsynchronousLightningSteps(Tool):
             return {}
         return {key: detached(value) for key, value in result.items() if key not in ("loss", "weight")}
 
-    def _loss(self, replica: nn.Module, batch: Any) -> Any:
-        if is_check_copy(self.engine, replica):
-            return _step_for_check(replica, batch, self._numbers)
-        return self._part.loss(batch)
+    def _loss(self, module: Any, batch: Any) -> Any:
+        if not is_trying(self.engine):
+            return self._part.loss(batch)
+        with replaced_attributes(module, log=_log_nothing, log_dict=_log_nothing):
+            output = module.training_step(batch, *self._numbers)
+        return output if isinstance(output, Mapping) else {"loss": output}
 
-    def _compute(self, view: Any, batch: Any, recording: Recording, *, is_first: bool) -> Any:
-        runtime = self.engine.runtime
-        assert isinstance(runtime, ReplicaRuntime)
-        is_watched = is_first and not runtime.is_in_runner
-        looks = refuse_hidden_state(self._module, metrics_of(self._module)) if is_watched else nullcontext()
-        with recording_logs(self._module, runtime, recording), looks:
-            output = view.training_step(batch, *self._numbers)
+    def _compute(self, batch: Any, recording: Recording) -> Any:
+        with recording_logs(self._module, self.engine.runtime, recording):
+            output = self._module.training_step(batch, *self._numbers)
         if output is None:  # in Lightning this means that the samples are skipped
             if not rule_named(self.engine.update).whole_rounds:
                 raise ValueError(f"{self.engine.update!r} cannot leave out a batch for which training_step gives None.")
@@ -166,8 +148,5 @@ class AsynchronousLightningSteps(Tool):
         results.batch, results.batch_size = batch, None
 
 
-def _step_for_check(copy: Any, batch: Any, numbers: tuple[int, ...]) -> Any:
-    """Run the step on a copy that serves only for a check, and log nothing."""
-    copy.log = copy.log_dict = lambda *_, **__: None
-    output = copy.training_step(batch, *numbers)
-    return output if isinstance(output, Mapping) else {"loss": output}
+def _log_nothing(*_: Any, **__: Any) -> None:
+    pass

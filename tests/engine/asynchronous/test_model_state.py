@@ -1,4 +1,4 @@
-"""A forward may not both read and change a tensor in a plain attribute; other uses of attributes are allowed."""
+"""A forward may keep state in plain attributes, but may not write to a weight."""
 
 import copy
 
@@ -8,9 +8,8 @@ from torch import nn
 
 import wavelet
 from tests.support.models import assert_same, batches, loss, mlp
-from wavelet.engine.asynchronous.hidden_state import refuse_hidden_state
 
-pytestmark = pytest.mark.usefixtures("on_replicas")
+pytestmark = pytest.mark.usefixtures("asynchronous_rule")
 
 
 class Recurrent(nn.Module):
@@ -32,10 +31,8 @@ class Recurrent(nn.Module):
         y = self.layer(x) if self.state is None else self.layer(x) + self.plain()
         if self.kind == "in place":
             self.state.copy_(y.detach())
-        elif self.kind == "dropped":
-            del self.state
         else:
-            self.state = self.shaped(y if self.kind == "with its graph" else y.detach())
+            self.state = self.shaped(y.detach())
         return y
 
 
@@ -57,16 +54,16 @@ class Outputs(nn.Module):
         return y
 
 
-@pytest.mark.parametrize(
-    "kind", ["tensor", "in place", "tuple", "dict", "with its graph", "made by the first forward", "dropped"]
-)
-def test_state_that_a_forward_reads_and_changes_is_refused(kind):
-    """Each replica would have its own: the batches of one wave would never see what the other's left."""
+@pytest.mark.parametrize("is_compiled", [False, True])
+@pytest.mark.parametrize("kind", ["tensor", "in place", "tuple", "dict", "made by the first forward"])
+def test_state_passes_from_each_batch_to_the_next(kind, is_compiled):
     model = Recurrent(kind)
-    with pytest.raises(ValueError, match=r"the forward changes 'state.*register_buffer"):
-        with wavelet.Wavelet(model, torch.optim.SGD(model.parameters(), lr=0.1), loss, accumulate=2) as engine:
-            for batch in batches(4, size=6):
-                engine.step(batch)
+    plain = copy.deepcopy(model)
+    if is_compiled:
+        model.compile(backend="eager")
+    with wavelet.Wavelet(model, torch.optim.SGD(model.parameters(), lr=0.0), loss, update="neighbour") as engine:
+        losses = [engine.step(batch).loss for batch in batches(8, size=6)]
+    assert losses == [loss(plain, batch).item() for batch in batches(8, size=6)]
 
 
 def test_what_a_forward_only_reads_or_only_writes_is_fine():
@@ -76,29 +73,6 @@ def test_what_a_forward_only_reads_or_only_writes_is_fine():
     with wavelet.Wavelet(model, torch.optim.SGD(model.parameters(), lr=0.1), loss) as engine:
         for size in (2, 3, 4, 4, 4, 6):
             engine.step(batches(1, size=size)[0])
-
-
-def test_with_one_wave_state_is_the_models_own():
-    model = Recurrent("made by the first forward")
-    plain = copy.deepcopy(model)
-    optimizer = torch.optim.SGD(plain.parameters(), lr=0.1)
-    expected = []
-    for batch in batches(4, size=6):
-        optimizer.zero_grad()
-        value = loss(plain, batch)
-        value.backward()
-        optimizer.step()
-        expected.append(value.item())
-    with wavelet.Wavelet(model, torch.optim.SGD(model.parameters(), lr=0.1), loss, waves=1) as engine:
-        assert [engine.step(batch).loss for batch in batches(4, size=6)] == expected
-
-
-def test_a_compiled_forward_counts_as_reading_all():
-    model = Recurrent("tensor")
-    model.compile(backend="eager")
-    with wavelet.Wavelet(model, torch.optim.SGD(model.parameters(), lr=0.1), loss, accumulate=2) as engine:
-        with pytest.raises(ValueError, match="the forward changes 'state'"):
-            engine.step(batches(1, size=6)[0])
 
 
 def test_watching_changes_no_number():
@@ -126,26 +100,9 @@ def test_functions_compiled_inside_the_model_work():
             return self.activate(self.layer(x))
 
     model = Inner()
-    with wavelet.Wavelet(model, torch.optim.SGD(model.parameters(), lr=0.1), loss, replicate=Inner) as engine:
+    with wavelet.Wavelet(model, torch.optim.SGD(model.parameters(), lr=0.1), loss) as engine:
         for batch in batches(6):
             engine.step(batch)
-
-
-def test_state_that_only_a_compiled_function_reads_is_refused():
-    class Carrying(nn.Module):
-        def __init__(self):
-            super().__init__()
-            self.layer, self.last = nn.Linear(8, 4), torch.zeros(4)
-            self.add = torch.compile(lambda x, last: x + last, backend="eager", fullgraph=True)
-
-        def forward(self, x):
-            output = self.add(self.layer(x), self.last)
-            self.last = output.detach().mean(0)
-            return output
-
-    model = Carrying()
-    with pytest.raises(ValueError, match="last"), refuse_hidden_state(model):
-        model(torch.ones(2, 8))
 
 
 class Momentum(nn.Module):

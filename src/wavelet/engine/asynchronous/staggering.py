@@ -1,0 +1,139 @@
+"""Finds out whether a wave's backward may run beside the next forward, which uses the same modules.
+
+It may not if it runs the user's code, which could read what that forward has assigned, or if it reads a tensor that
+forwards write to. The caller's thread then runs it, and only the exchange and the update overlap the next batch.
+"""
+
+import weakref
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from weakref import WeakValueDictionary
+
+import torch
+from torch import Tensor, nn
+
+from wavelet._utils._torch.autograd import next_node_number, runs_unknown_code, saved_tensors
+from wavelet._utils._torch.backward_hooks import BACKWARD_HOOKS, collecting_hooks, is_wavelets
+from wavelet._utils._torch.tensors import base_of
+from wavelet.devices import tensors_in
+from wavelet.devices.fingerprint import fingerprints
+from wavelet.model.graph import Graph
+from wavelet.model.snapshot import Snapshot
+from wavelet.model.writes import has_own_storage
+
+NUM_WATCHED_FORWARDS = 2
+"""How many of each wave's first forwards are watched. The first may only set up the state that the second writes."""
+
+_HOOKS = "the backward recomputes activations or calls a hook"
+_COMPILED_NODE = "CompiledFunctionBackward"
+"""Its Python code is the compiler's, and reads only what its forward has saved."""
+
+
+class Staggering:
+    """Watches the forwards of one engine.
+
+    A search of a graph takes up to a millisecond. A graph with as many nodes as an earlier one is therefore assumed to
+    be the same, and searched again only when the number of forwards has doubled. A term that joins later adds nodes.
+
+    Attributes:
+        obstacle: Why the caller's thread must run the backward of the last forward, or an empty string.
+        close: Restores torch.
+    """
+
+    def __init__(self, model: nn.Module, num_waves: int) -> None:
+        self._model, self._num_waves = model, num_waves
+        self._num_forwards = self._num_watched = self._began = 0
+        self._is_watching = False
+        self._functions: dict[int, str] = {}  # by the node counts of graphs whose leaves are known: a custom function
+        self._open: set[int] = set()  # the node counts of graphs with leaves that may be the user's
+        self._met: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
+        self._read: weakref.WeakSet[torch.UntypedStorage] = weakref.WeakSet()  # by the watched backwards
+        self._written: dict[str, Tensor] = {}  # by the last watched forward
+        self._shared_state = self.obstacle = ""
+        self.close: Callable[[], None] = BACKWARD_HOOKS.apply_during_life_of(self)
+
+    def begin(self) -> None:
+        """Note that a forward begins, which may also be a runner's."""
+        self._began, self.obstacle = next_node_number(), ""
+        self._num_forwards += 1
+        self._is_watching = False
+
+    @contextmanager
+    def plain_forward(self) -> Iterator[None]:
+        """Surround a call of the loss whose backward is left to a wave."""
+        self._is_watching = self._num_waves > 1 and self._num_watched < NUM_WATCHED_FORWARDS * self._num_waves
+        self._num_watched += self._is_watching
+        tensors = _plain_tensors(self._model) if self._is_watching else {}
+        before = fingerprints(list(tensors.values())) if tensors else []
+        with collecting_hooks() as hooks:
+            yield
+        if self._num_waves > 1 and not all(map(is_wavelets, hooks)):
+            self.obstacle = _HOOKS
+        if tensors:
+            found = zip(tensors.items(), before, fingerprints(list(tensors.values())), strict=True)
+            self._written = {name: tensor for (name, tensor), old, new in found if new != old}
+
+    def inspect(self, loss: Tensor, own: Iterable[Tensor], batch: object) -> bool:
+        """Set `obstacle` after a forward. Return whether the loss has leaves of unknown origin, and so runs alone.
+
+        A leaf that is not a parameter may have been created by the loss itself, as for a gradient penalty. It counts as
+        the user's only if it appears in a second forward.
+
+        Args:
+            own: The weights of the wave that has computed the loss.
+            batch: The batch, both as it was given and on the device. Its tensors may require gradients.
+
+        Raises:
+            ValueError: The loss trains a tensor outside the model.
+        """
+        if self._num_waves == 1:  # whose backward runs on the caller's thread, and may train any tensor
+            return False
+        num_nodes = next_node_number() - self._began
+        is_due = self._is_watching or self._num_forwards.bit_count() == 1
+        is_alone = (is_due or num_nodes not in self._functions) and self._search(Graph(loss), num_nodes, own, batch)
+        self.obstacle = self.obstacle or self._shared_state or self._functions.get(num_nodes, "")
+        return is_alone
+
+    def _search(self, graph: Graph, num_nodes: int, own: Iterable[Tensor], batch: object) -> bool:
+        names = sorted(kind.__name__ for kind in graph.kinds if runs_unknown_code(kind))
+        function = next((f"the backward runs Python code ({name})" for name in names if name != _COMPILED_NODE), "")
+        if self._is_watching:
+            self._find_shared_state(graph, hides_what_it_reads=bool(names))
+        others = self._foreign_leaves(graph, own, batch)
+        if others and num_nodes not in self._open:
+            self._met.update(others)
+            self._open.add(num_nodes)
+            self._functions.pop(num_nodes, None)
+            self.obstacle = self.obstacle or function
+            return True
+        self._open.discard(num_nodes)
+        self._functions[num_nodes] = function
+        return False
+
+    def _find_shared_state(self, graph: Graph, *, hides_what_it_reads: bool) -> None:
+        saved = (tensor for node in graph.nodes for tensor in saved_tensors(node))
+        self._read.update(tensor.untyped_storage() for tensor in saved if has_own_storage(tensor))
+        for name, tensor in self._written.items():
+            if hides_what_it_reads or tensor.untyped_storage() in self._read:
+                self._shared_state = f"the backward reads {name!r}, to which the next forward writes"
+        self._written = {}
+
+    def _foreign_leaves(self, graph: Graph, own: Iterable[Tensor], batch: object) -> dict[int, Tensor]:
+        given = tensors_in(batch)
+        allowed = {id(tensor) for tensor in (*own, *given, *(base_of(part) for part in given))}
+        others = {id(leaf): leaf for leaf in graph.leaves.values() if id(leaf) not in allowed}
+        for number, leaf in others.items():
+            is_parameter = isinstance(leaf, nn.Parameter)
+            if is_parameter or number in self._met:
+                raise ValueError(
+                    f"the loss depends on a {'parameter' if is_parameter else 'tensor'} of shape {tuple(leaf.shape)} "
+                    "that requires a gradient and is not in the model, so a wave's thread would write its gradient at "
+                    "an unpredictable moment: make it a part of the model, detach it, or use waves=1."
+                )
+        return others
+
+
+def _plain_tensors(model: nn.Module) -> dict[str, Tensor]:
+    """Return the tensors in attributes that are neither weights nor buffers, also in lists, tuples and dicts."""
+    found = Snapshot(model.named_modules(), tensors=False).plain_values(Tensor)
+    return {name: tensor for name, tensor in found if type(tensor) is Tensor and has_own_storage(tensor)}
