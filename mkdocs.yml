@@ -10,6 +10,7 @@ nav:
   - Overview: README.md
   - Installation: installation.md
   - Scripts without edits: launcher.md
+  - What your script gains: compare.md
   - One line in your loop: optimize.md
 - Guides:
   - Training loop: guide.md

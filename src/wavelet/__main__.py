@@ -13,6 +13,10 @@ def main() -> None:
 
         launch(sys.argv[2:])
         return
+    if sys.argv[1:2] == ["compare"]:
+        from wavelet.tools.compare.command import compare
+
+        sys.exit(compare(sys.argv[2:]))
     last_actions = ExitStack()
     atexit.register(last_actions.close)  # Python calls the functions that are registered later before this one.
     try:

@@ -20,12 +20,11 @@ LAYERS = {
     "": "_utils devices exchange model exact_waves batch tape waves microbatches engine "
     "checkpoints jobs planning integrations tools",
     "engine": "optimizers common runner synchronous asynchronous",
-    "tools": "report bench cli",
+    "tools": "report bench compare cli",
 }
 """The subpackages of each package from the bottom up. Each may import only those before it."""
 APART = [
     {"checkpoints", "jobs", "planning", "integrations"},
-    {"integrations", "tools"},
     {"waves.schedules", "waves.memory", "waves.overlap"},
     {"engine.synchronous", "engine.asynchronous"},
 ]
@@ -116,6 +115,13 @@ def test_no_import_points_upwards(trees, package):
 def test_independent_packages_do_not_import_each_other(trees, packages):
     assert all(f"wavelet.{name}.__init__" in trees for name in packages)
     assert not {pair for depth in (1, 2) for pair in relations(trees, depth) if {*pair} <= packages}
+
+
+def test_of_the_tools_only_compare_uses_an_integration_and_that_is_the_launcher(trees):
+    graph = import_graph(trees)
+    uses = [(name, other) for name in graph if ".tools." in name for other in graph[name] if ".integrations" in other]
+    assert uses
+    assert all(".tools.compare." in name and ".integrations.launcher" in other for name, other in uses)
 
 
 def test_each_package_names_the_file_to_read_first():

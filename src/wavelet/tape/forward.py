@@ -1,7 +1,9 @@
 """The state of an optimized model, of one of its forwards, and of the current thread."""
 
 import threading
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -15,6 +17,19 @@ from wavelet.tape.savings import Savings
 from wavelet.tape.switches import Switches
 
 _HANDLERS: dict[Any, list[Callable[..., Any]]] = {}
+
+
+_wishes_for_torchs_masks: list[None] = []
+
+
+@contextmanager
+def drawing_torchs_masks() -> Iterator[None]:
+    """Turn the fast dropout off for all forwards that begin meanwhile, in any model and thread."""
+    _wishes_for_torchs_masks.append(None)
+    try:
+        yield
+    finally:
+        _wishes_for_torchs_masks.pop()
 
 
 class ModelState:
@@ -70,7 +85,8 @@ class ForwardPass:
     ) -> None:
         self.model = model
         self.is_passive, self.watches_attention = is_passive, watches_attention
-        self.switches, self.savings = model.switches, savings
+        self.switches = replace(model.switches, fast_dropout=False) if _wishes_for_torchs_masks else model.switches
+        self.savings = savings
         self.experience = model.training if torch.is_grad_enabled() else model.evaluation
         self.number = self.experience.num_forwards
         self.paused: frozenset[Hashable] = self.experience.begin_forward()

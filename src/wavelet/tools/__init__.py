@@ -1,4 +1,5 @@
 """The command line, the benchmarks and the reports. The library never imports them.
 
-`cli` parses and prints, `bench` measures, and `report` draws. Read `cli/app.py` first.
+`cli` parses and prints, `bench` measures, `compare` times an unedited script, and `report` draws.
+Read `cli/app.py` first.
 """

@@ -16,6 +16,8 @@ BatchNorm = nn.modules.batchnorm._BatchNorm
 Loss = nn.modules.loss._Loss
 RNN_WEIGHT_LISTS = "_flat_weights", "_flat_weight_refs"
 """The attributes in which an RNN lists its weights. Its forward renews them if it finds other weights."""
+_CALLS = frozenset({"__call__", "_wrapped_call_impl", "call_module"})
+"""The names of ``Module.__call__`` in torch, and in our patches of it."""
 member_tables = operator.attrgetter("_modules", "_parameters", "_buffers")
 """Returns the dicts that hold a module's children, parameters and buffers."""
 _backward_hook_tables = operator.attrgetter("_backward_hooks", "_backward_pre_hooks")
@@ -27,7 +29,7 @@ def directly_run_module() -> nn.Module | None:
     while frame is not None:
         code = frame.f_code
         if code.co_varnames[:1] == ("self",) and issubclass(type(owner := frame.f_locals.get("self")), nn.Module):
-            module = None if code.co_name in ("__call__", nn.Module.__call__.__name__) else owner
+            module = None if code.co_name in _CALLS else owner
         frame = frame.f_back
     return module
 

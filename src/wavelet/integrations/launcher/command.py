@@ -4,6 +4,7 @@ import argparse
 import sys
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any, NamedTuple
 
 from wavelet.integrations.launcher.patch import METHODS, RULES, CommandPatch, options_for
 from wavelet.integrations.launcher.script import (
@@ -28,27 +29,20 @@ _SWITCHES = {
 }
 
 
+class Launch(NamedTuple):
+    """A script or a module with its arguments, and the options of its patch."""
+
+    target: str
+    is_module: bool
+    arguments: Sequence[str]
+    options: dict[str, Any]
+
+
 def launch(arguments: Sequence[str]) -> None:
     """Run the script that the arguments after ``run`` name. Whatever ends the script is raised from here."""
     parser = _parser()
-    given = parser.parse_args(arguments)
-    words = given.script[1:] if given.script[:1] == ["--"] else given.script
-    if not words:
-        parser.error("name a script, or a module after -m")
-    target, *scripts_arguments = words
-    if not given.is_module and not Path(target).exists() and (command := installed_command(target)):
-        target = command
-    if not given.is_module and not Path(target).exists():
-        hint = ". Write wavelet run in place of python, and not before it" if target.startswith("python") else ""
-        parser.error(f"there is no file {target!r}, and no such command that is written in Python{hint}")
-    try:
-        switches = {name: value for name in vars(Switches()) if (value := getattr(given, name)) is not None}
-        methods = {name: getattr(given, name) for name in METHODS}
-        options = options_for(**methods, fast_evaluation=not given.no_fast_evaluation, **switches)
-    except ValueError as error:
-        parser.error(str(error))
-
-    if own_module := module_named_like_wavelet(target, is_module=given.is_module):
+    target, is_module, scripts_arguments, options = read_launch(parser, parser.parse_args(arguments))
+    if own_module := module_named_like_wavelet(target, is_module=is_module):
         lost = [flag_for(name, True) for name in ("update", "exchange") if name in options]
         losses = "".join(f" and without {what}" for what in ["the budget"] * ("budget" in options) + lost)
         print(
@@ -59,7 +53,7 @@ def launch(arguments: Sequence[str]) -> None:
         forget_wavelet()
     else:
         CommandPatch(options)
-    run = run_module if given.is_module else run_script
+    run = run_module if is_module else run_script
     try:
         run(target, scripts_arguments)
     except SystemExit as end:
@@ -72,6 +66,26 @@ def launch(arguments: Sequence[str]) -> None:
         raise
 
 
+def read_launch(parser: argparse.ArgumentParser, given: argparse.Namespace) -> Launch:
+    """Check what `add_launch_arguments` has parsed. A mistake ends the program with the parser's message."""
+    words = given.script[1:] if given.script[:1] == ["--"] else given.script
+    if not words:
+        parser.error("name a script, or a module after -m")
+    target, *scripts_arguments = words
+    if not given.is_module and not Path(target).exists() and (command := installed_command(target)):
+        target = command
+    if not given.is_module and not Path(target).exists():
+        hint = f". Write {parser.prog} in place of python, and not before it" if target.startswith("python") else ""
+        parser.error(f"there is no file {target!r}, and no such command that is written in Python{hint}")
+    try:
+        switches = {name: value for name in vars(Switches()) if (value := getattr(given, name)) is not None}
+        methods = {name: getattr(given, name) for name in METHODS}
+        options = options_for(**methods, fast_evaluation=not given.no_fast_evaluation, **switches)
+    except ValueError as error:
+        parser.error(str(error))
+    return Launch(target, given.is_module, scripts_arguments, options)
+
+
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         "wavelet run",
@@ -80,6 +94,12 @@ def _parser() -> argparse.ArgumentParser:
         epilog="On several ranks: torchrun --nproc-per-node 2 -m wavelet run --waves train.py",
         allow_abbrev=False,
     )
+    add_launch_arguments(parser)
+    return parser
+
+
+def add_launch_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the launcher's flags, and the script with its own arguments."""
     parser.add_argument("--waves", action="store_true", help="Hide half of DDP's all-reduce behind the next forward.")
     parser.add_argument("--update", metavar="RULE", help=f"Change the update, to {' or '.join(RULES[1:])}.")
     parser.add_argument("--exchange", help='Replace DDP\'s all-reduce by a strategy, such as "DiLoCo(period=30)".')
@@ -90,4 +110,3 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--audit", type=int, metavar="N", help="Compare every Nth forward's results with torch's.")
     parser.add_argument("-m", dest="is_module", action="store_true", help="Run a module, as python -m does.")
     parser.add_argument("script", nargs=argparse.REMAINDER, metavar="SCRIPT", help="It gets all that follows it.")
-    return parser

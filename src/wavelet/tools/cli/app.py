@@ -63,6 +63,7 @@ app = typer.Typer(
     context_settings={"help_option_names": ["-h", "--help"]},
 )
 app.command(cls=_Command, context_settings=script.PASSES_ARGUMENTS_ON)(script.run)
+app.command(cls=_Command, context_settings=script.PASSES_ARGUMENTS_ON)(script.compare)
 app.command(cls=_Command)(with_fine_tuning(train))
 app.command(cls=_Command)(with_fine_tuning(evaluate, EVALUATE_OPTIONS))
 app.command(cls=_Command)(with_fine_tuning(predict, PREDICT_OPTIONS))

@@ -1,4 +1,4 @@
-"""Lists `wavelet run` among the commands. ``__main__`` bypasses this stub and calls ``integrations/launcher``."""
+"""Lists `wavelet run` and `wavelet compare` among the commands. ``__main__`` bypasses these stubs."""
 
 import subprocess
 import sys
@@ -16,6 +16,15 @@ PASSES_ARGUMENTS_ON = {
 
 def run(context: typer.Context) -> int:
     """Run any training script with Wavelet, without any edit."""
+    return _in_subprocess("run", context)
+
+
+def compare(context: typer.Context) -> int:
+    """Compare a script's speed, memory and gradient with and without Wavelet."""
+    return _in_subprocess("compare", context)
+
+
+def _in_subprocess(command: str, context: typer.Context) -> int:
+    """Only callers from Python get here. A subprocess keeps the script from taking over their process."""
     sys.stdout.flush()
-    # Only callers from Python get here. A subprocess keeps the script from taking over their process.
-    return subprocess.call([sys.executable, "-m", "wavelet", "run", *context.args])
+    return subprocess.call([sys.executable, "-m", "wavelet", command, *context.args])

@@ -1,0 +1,165 @@
+"""Runs inside the script: seeds it, times its updates, records its first gradient, and then holds it still.
+
+Until that gradient exists, Wavelet draws torch's own dropout masks, so both runs use the same random numbers. Nothing
+here imports torch before the script does.
+"""
+
+import atexit
+import json
+import os
+import random
+import sys
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import asdict, dataclass, field
+from itertools import pairwise
+from pathlib import Path
+from types import ModuleType
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from wavelet.integrations.launcher.first_call import before_first_module_call
+from wavelet.integrations.launcher.imports import watching_imports
+
+if TYPE_CHECKING:
+    from torch.optim import Optimizer
+
+    from wavelet.tools.compare.first_update import FirstUpdate
+
+VARIABLE = "WAVELET_COMPARE"
+RECORD, GRADIENT, STOPPED = "record.json", "gradient.npy", "stopped"
+"""The files in a run's folder."""
+MIN_UPDATES = 4
+UPDATES_ON_CPU = 20
+UPDATES_ON_GPU = 200
+"""There, programs begin after twenty forwards, and then capture their graphs."""
+_POLL_SECONDS = 0.2
+
+
+class Request(NamedTuple):
+    """The value of `VARIABLE`. ``updates`` is None for the device's default, and ``parent`` is the command's id."""
+
+    folder: str
+    updates: int | None
+    parent: int
+
+
+@dataclass
+class Record:
+    """What one run has shown.
+
+    Attributes:
+        seconds: The time before each step of the optimizer, since the previous one or the first call of a module.
+        peak_bytes: The GPU's reserved memory, or else the process's resident memory.
+        weights, inputs: Checksums of the first weights, and of the first training forward's tensors.
+        rounding: The coarsest arithmetic of the first update, as a key of `verdict.TOLERANCES`.
+    """
+
+    device: str = "cpu"
+    seconds: list[float] = field(default_factory=list)
+    peak_bytes: int = 0
+    weights: int = 0
+    inputs: int = 0
+    rounding: str = "float32"
+
+
+def start() -> None:
+    """Begin to watch this process."""
+    _Probe(Request(*json.loads(os.environ[VARIABLE])))
+
+
+class _Probe:
+    """Only the first optimizer that steps counts."""
+
+    def __init__(self, request: Request) -> None:
+        self._request, self._folder = request, Path(request.folder)
+        self._seed = int(os.environ.get("RANK", os.environ.get("LOCAL_RANK", "0")))
+        self._record = Record()
+        self._optimizer: Optimizer | None = None
+        self._first: FirstUpdate | None = None
+        self._began: float | None = None
+        self._moments: list[Any] = []  # of each step: the host's time, or a GPU's event
+        self._is_first_rank = True
+        random.seed(self._seed)
+        self._watching = ExitStack()
+        self._watching.enter_context(watching_imports({"torch": self._on_torch, "numpy.random": self._on_numpy}))
+        self._watching.enter_context(before_first_module_call(self._begin))
+
+    def _on_numpy(self, module: ModuleType) -> None:
+        module.seed(self._seed)
+
+    def _on_torch(self, torch: ModuleType) -> None:
+        from wavelet._utils._torch.optimizers import add_step_listener
+        from wavelet.tools.compare.first_update import FirstUpdate
+
+        torch.manual_seed(self._seed)
+        self._first = FirstUpdate(self._record, self._folder / GRADIENT)
+        add_step_listener(self._before_step)
+
+    def _begin(self) -> None:
+        self._began = time.perf_counter()
+
+    def _before_step(self, optimizer: Optimizer, has_closure: bool) -> None:
+        assert self._first is not None
+        if self._optimizer is None:
+            self._before_first_step(optimizer, has_closure)
+        elif optimizer is not self._optimizer:
+            return
+        else:
+            self._first.end()
+        self._moments.append(self._now())
+        default = UPDATES_ON_GPU if self._record.device == "cuda" else UPDATES_ON_CPU
+        if len(self._moments) >= (self._request.updates or default):
+            self._stop()
+
+    def _before_first_step(self, optimizer: Optimizer, has_closure: bool) -> None:
+        import torch.distributed as dist
+
+        assert self._first is not None
+        self._optimizer = optimizer
+        self._record.seconds = [0.0 if self._began is None else time.perf_counter() - self._began]
+        self._is_first_rank = not (dist.is_available() and dist.is_initialized() and dist.get_rank())
+        self._first.before_step(optimizer, has_closure=has_closure, saves=self._is_first_rank)
+        atexit.register(self._write)  # the script may have fewer updates than were asked for
+
+    def _now(self) -> Any:
+        """A GPU is not waited for, since the host would then no longer run ahead of it."""
+        if self._record.device != "cuda":
+            return time.perf_counter()
+        event = sys.modules["torch"].cuda.Event(enable_timing=True)
+        event.record()
+        return event
+
+    def _write(self) -> None:
+        from wavelet.tools.report.machine import peak_resident_bytes
+
+        self._record.seconds[1:] = _intervals(self._moments)
+        self._record.peak_bytes = peak_resident_bytes()
+        if self._is_first_rank:
+            (self._folder / RECORD).write_text(json.dumps(asdict(self._record)), encoding="utf-8")
+
+    def _stop(self) -> None:
+        """Wait to be killed. No error may leave from here, since the script could answer it by saving."""
+        import psutil
+        import torch.distributed as dist
+
+        try:
+            self._write()
+            if (summary := sys.modules.get("wavelet.integrations.summary")) is not None:
+                summary.SUMMARY.report()
+            if dist.is_available() and dist.is_initialized():
+                with suppress(RuntimeError):  # another rank may have been killed just after its barrier
+                    dist.barrier()
+            (self._folder / STOPPED).touch()
+            while psutil.pid_exists(self._request.parent):
+                time.sleep(_POLL_SECONDS)
+        except BaseException:
+            sys.excepthook(*sys.exc_info())
+        os._exit(1)
+
+
+def _intervals(moments: Sequence[Any]) -> list[float]:
+    if isinstance(moments[-1], float):
+        return [later - earlier for earlier, later in pairwise(moments)]
+    moments[-1].synchronize()
+    return [earlier.elapsed_time(later) / 1000 for earlier, later in pairwise(moments)]

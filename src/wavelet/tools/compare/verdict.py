@@ -1,0 +1,129 @@
+"""Compares two runs of a script, and says what that means."""
+
+import math
+import statistics
+from dataclasses import dataclass
+
+import numpy
+
+from wavelet._utils.text.tables import Table, as_text, mebibytes, significant
+from wavelet.tools.bench.turns import Spread, speedup_of_medians
+from wavelet.tools.compare.runs import Run
+
+TOLERANCES = {"float32": 2e-3, "convolutions": 5e-2, "16 bits": 1e-1}
+"""The relative difference that rounding explains. In ResNet-50 it switches ReLUs, which moves the gradient by 1%."""
+_MIN_GAIN = 1.03
+"""Below this speed, two runs of the same command differ as much."""
+
+_OTHER_UPDATE = "an update rule or a strategy gives each rank its own gradient"
+_NOT_REPEATABLE = "the runs began with different {}. Give the script a seed, and let it start without a checkpoint"
+
+
+@dataclass
+class Measured:
+    """One run's seconds for a step, over the later half of its updates, and its peak memory."""
+
+    step_seconds: float
+    lowest_seconds: float
+    highest_seconds: float
+    peak_bytes: int
+
+
+@dataclass
+class GradientCheck:
+    """The relative difference of the first gradients, or else why they were not compared."""
+
+    difference: float | None = None
+    tolerance: float | None = None
+    differs: bool = False
+    not_compared: str | None = None
+
+
+@dataclass
+class Verdict:
+    """The results, which are also the fields of the JSON file.
+
+    Attributes:
+        start_up_seconds: How much longer than steady steps the earlier half has taken, beyond that under ``python``.
+        steps_to_repay: After so many steps Wavelet is ahead. It is None without a gain.
+    """
+
+    device: str
+    updates: int
+    python: Measured
+    wavelet: Measured
+    speed: float
+    start_up_seconds: float
+    steps_to_repay: int | None
+    gradient: GradientCheck
+
+
+def judge(plain: Run, ours: Run, *, changes_update: bool) -> Verdict:
+    """Compare the runs under ``python`` and under ``wavelet run``."""
+    updates = min(len(plain.record.seconds), len(ours.record.seconds))
+    half = updates // 2
+    theirs, own = (run.record.seconds[half:updates] for run in (plain, ours))
+    speed = speedup_of_medians(own, over=theirs)
+    saved = statistics.median(theirs) - statistics.median(own)
+    start_up = max(sum(ours.record.seconds[:half]) - sum(plain.record.seconds[:half]) + half * saved, 0.0)
+    return Verdict(
+        device=plain.record.device,
+        updates=updates,
+        python=Measured(*Spread.of(theirs), plain.record.peak_bytes),
+        wavelet=Measured(*Spread.of(own), ours.record.peak_bytes),
+        speed=speed,
+        start_up_seconds=start_up,
+        steps_to_repay=max(math.ceil(start_up / saved), 1) if speed >= _MIN_GAIN else None,
+        gradient=GradientCheck(not_compared=_OTHER_UPDATE) if changes_update else _check_gradient(plain, ours),
+    )
+
+
+def describe(verdict: Verdict) -> str:
+    """Return the report for a terminal."""
+    columns = "python", "wavelet run"
+    runs = verdict.python, verdict.wavelet
+    device = "GPU" if verdict.device == "cuda" else "CPU"
+    table = Table(f"{verdict.updates} updates on the {device}", ("", *columns), columns)
+    table.row("Median step (ms)", *(_milliseconds(run.step_seconds) for run in runs))
+    table.row("Shortest step (ms)", *(_milliseconds(run.lowest_seconds) for run in runs))
+    table.row("Longest step (ms)", *(_milliseconds(run.highest_seconds) for run in runs))
+    table.row("Peak memory (MiB)", *(mebibytes(run.peak_bytes) for run in runs))
+    steps = verdict.steps_to_repay
+    repaid = "which no gain repays" if steps is None else f"repaid after {steps} step{'s' * (steps != 1)}"
+    return "\n".join(
+        [
+            as_text(table).rstrip(),
+            "",
+            f"Speed: {verdict.speed:.2f} times that under python",
+            f"Start-up cost: {verdict.start_up_seconds:.1f} s, {repaid}",
+            f"First gradient: {_describe_gradient(verdict.gradient)}",
+        ]
+    )
+
+
+def _check_gradient(plain: Run, ours: Run) -> GradientCheck:
+    if plain.record.weights != ours.record.weights:
+        return GradientCheck(not_compared=_NOT_REPEATABLE.format("weights"))
+    if plain.record.inputs != ours.record.inputs:
+        return GradientCheck(not_compared=_NOT_REPEATABLE.format("batches"))
+    wanted, found = plain.gradient, ours.gradient
+    if wanted is None or found is None or not numpy.isfinite(wanted).all() or not wanted.any():
+        return GradientCheck(not_compared="under python it is zero or not finite")
+    tolerance = TOLERANCES[plain.record.rounding]
+    difference = float(numpy.linalg.norm(found - wanted) / numpy.linalg.norm(wanted))
+    return GradientCheck(difference, tolerance, differs=not difference <= tolerance)
+
+
+def _describe_gradient(check: GradientCheck) -> str:
+    if check.not_compared:
+        return f"not compared, since {check.not_compared}."
+    if not check.differs:
+        return f"equal up to rounding, with a relative difference of {check.difference:.1e}"
+    return (
+        f"DIFFERENT by {check.difference:.1e}, where rounding explains {check.tolerance:.0e}. Unless the script's "
+        "forward or loss is itself not repeatable, that is a fault of Wavelet's: --audit 1 may name the operator."
+    )
+
+
+def _milliseconds(seconds: float) -> str:
+    return significant(1000 * seconds, 3)

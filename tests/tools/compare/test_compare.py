@@ -1,0 +1,153 @@
+"""`wavelet compare` on real scripts, and its verdict on given records."""
+
+import json
+import subprocess
+import sys
+
+import numpy
+import pytest
+
+from wavelet.tools.compare.command import compare
+from wavelet.tools.compare.probe import Record
+from wavelet.tools.compare.runs import Run
+from wavelet.tools.compare.verdict import describe, judge
+
+SCRIPT = """
+import atexit, os, pathlib, sys
+import torch
+import torch.distributed as dist
+from torch import nn
+
+way = sys.argv[1]
+if "RANK" in os.environ:
+    dist.init_process_group("gloo")
+if way == "unseeded":
+    torch.seed()
+if way == "broken":
+    import wavelet.tape.lazy.tokens as tokens
+    pack = tokens.RealTokens.pack
+    tokens.RealTokens.pack = lambda *args, **kwargs: pack(*args, **kwargs) * 1.1
+
+
+class Model(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.words = nn.Embedding(50, 256, padding_idx=0)
+        self.layers = nn.Sequential(nn.Linear(256, 512), nn.GELU(), nn.Dropout(0.3), nn.Linear(512, 256))
+
+    def forward(self, input_ids, attention_mask):
+        return self.layers(self.words(input_ids))[attention_mask.bool()].square().mean()
+
+
+model = nn.parallel.DistributedDataParallel(Model()) if dist.is_initialized() else Model()
+optimizer = torch.optim.AdamW(model.parameters())
+atexit.register(pathlib.Path("at-exit").touch)
+
+
+def closure():
+    mask = torch.arange(32) < torch.randint(2, 16, (16, 1))
+    optimizer.zero_grad()
+    model(torch.randint(1, 50, mask.shape) * mask, attention_mask=mask.long()).backward()
+
+
+try:
+    for _ in range({"short": 5, "tiny": 2}.get(way, 1000)):
+        if way == "closure":
+            optimizer.step(closure)
+        else:
+            closure()
+            optimizer.step()
+finally:
+    pathlib.Path("finally").touch()
+"""
+
+
+def compared(folder, way, *flags, launcher=()):
+    (folder / "train.py").write_text(SCRIPT, encoding="utf-8")
+    options = ["--updates", "6", "--json", "result.json", *flags]
+    command = [sys.executable, *launcher, "-m", "wavelet", "compare", *options, "train.py", way]
+    process = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
+    path = folder / "result.json"
+    return process, json.loads(path.read_text(encoding="utf-8")) if path.exists() else None
+
+
+@pytest.mark.parametrize("way", ["loop", "closure"])
+def test_a_script_with_dropout_and_without_a_seed_has_the_same_gradient_and_never_saves(tmp_path, way):
+    process, result = compared(tmp_path, way)
+    assert process.returncode == 0, process.stderr
+    assert process.stderr.startswith("wavelet compare: the script runs twice")
+    assert "of the plain loop's multiplications" in process.stderr
+    assert "fast dropout" in process.stderr
+    assert (result["updates"], result["gradient"]["not_compared"]) == (6, None)
+    assert result["gradient"]["difference"] < 1e-5
+    assert "First gradient: equal up to rounding" in process.stdout
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["result.json", "train.py"]
+
+
+def test_a_broken_rule_fails_the_command(tmp_path):
+    process, result = compared(tmp_path, "broken")
+    assert (process.returncode, result["gradient"]["differs"]) == (1, True)
+    assert "DIFFERENT" in process.stdout
+
+
+def test_a_script_that_seeds_itself_anew_is_not_blamed_on_wavelet(tmp_path):
+    process, result = compared(tmp_path, "unseeded")
+    assert process.returncode == 0
+    assert "different weights" in result["gradient"]["not_compared"]
+
+
+def test_a_script_with_fewer_updates_ends_by_itself(tmp_path):
+    process, result = compared(tmp_path, "short")
+    assert (process.returncode, result["updates"], result["gradient"]["differs"]) == (0, 5, False)
+
+
+def test_a_script_with_too_few_updates_is_refused(tmp_path):
+    process, result = compared(tmp_path, "tiny")
+    assert (process.returncode, result) == (1, None)
+    assert "under python, the script has ended after 2 " in process.stderr
+
+
+@pytest.mark.distributed
+def test_under_torchrun_with_the_waves(tmp_path):
+    torchrun = "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"
+    process, result = compared(tmp_path, "loop", "--waves", launcher=torchrun)
+    assert process.returncode == 0, process.stderr
+    assert process.stdout.count("First gradient: equal") == 1
+    assert result["flags"] == ["--waves"]
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["result.json", "train.py"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [(["--updates", "2"], "at least 4"), (["--json", __file__], "add --force"), (["--update", "newest"], "newest")],
+)
+def test_a_mistake_is_named_before_the_script_runs(arguments, message, capsys):
+    with pytest.raises(SystemExit, match="2"):
+        compare([*arguments, __file__])
+    assert message in capsys.readouterr().err
+
+
+def run_of(seconds, gradient=(3.0, 4.0), **fields):
+    return Run(Record(seconds=seconds, peak_bytes=2**20, **fields), numpy.array(gradient))
+
+
+def test_the_start_up_cost_is_repaid_by_the_steady_gain():
+    verdict = judge(run_of([2, 1, 1, 1, 9, 1]), run_of([6.5, 0.5, 0.5, 0.5, 0.5, 9]), changes_update=False)
+    assert (verdict.speed, verdict.start_up_seconds, verdict.steps_to_repay) == (2, 5, 10)
+    assert "Start-up cost: 5.0 s, repaid after 10 steps" in describe(verdict)
+    assert judge(run_of([1] * 4), run_of([2, 1, 1, 1]), changes_update=False).steps_to_repay is None
+
+
+@pytest.mark.parametrize(
+    ("found", "rounding", "differs"),
+    [((3, 4.1), "float32", True), ((3, 4.1), "16 bits", False), ((3, numpy.nan), "16 bits", True)],
+)
+def test_the_tolerance_follows_the_arithmetic(found, rounding, differs):
+    verdict = judge(run_of([1] * 4, rounding=rounding), run_of([1] * 4, found), changes_update=False)
+    assert verdict.gradient.differs == differs
+
+
+def test_other_batches_and_another_update_are_not_compared():
+    plain, ours = run_of([1] * 4), run_of([1] * 4, (0, 1), inputs=1)
+    assert "different batches" in judge(plain, ours, changes_update=False).gradient.not_compared
+    assert "its own gradient" in judge(plain, ours, changes_update=True).gradient.not_compared
