@@ -12,6 +12,7 @@ from torch.utils import checkpoint
 
 ALLOCATION_EVENT = torch._C._profiler._EventType.Allocation
 is_profiling = torch._C._autograd._profiler_enabled
+StopRecomputationError = checkpoint._StopRecomputationError
 
 
 class ActivationDropped(RuntimeError):
