@@ -6,7 +6,7 @@ from wavelet.jobs.data import forms, names
 from wavelet.jobs.data.chats import holds_chats
 from wavelet.jobs.data.names import Columns, is_identifying
 from wavelet.jobs.data.offers import show_and_offer
-from wavelet.jobs.data.values import Record, as_number, filled, spread
+from wavelet.jobs.data.values import Record, as_number, filled, filled_columns, spread
 
 
 class _Undecided(ValueError):
@@ -43,7 +43,7 @@ def choose_columns(records: Sequence[Record], present: Sequence[str], asked: Col
         raise ValueError("a pair of texts needs something to predict: give --label or --answer")
     forms.check_not_tokens(records, [chosen.text or ""])
     if forms.has_several_labels(records, chosen.label or ""):
-        others = [name for name in present if name not in chosen and not is_identifying(name, filled(sample, name))]
+        others = [name for name in _not_identifying(sample, present) if name not in chosen]
         offer = f"Give `{Columns(label=f'{chosen.label}[0]').templates()}` to use the first of each"
         if others and not asked.label:
             offer = f"Another field may be the one to use. {show_and_offer(records, task)}"
@@ -95,7 +95,7 @@ def _reading(sample: Sequence[Record], present: Sequence[str], asked: Columns, t
     text = text or _one(others, names.TEXT_COLUMNS, "text")
     if task == "lm":
         return Columns(text, pair)
-    others = [name for name in present if name != text and not is_identifying(name, filled(sample, name))]
+    others = [name for name in _not_identifying(sample, present) if name != text]
     if task is None and not asked.label and not others and not _among(present, names.LABEL_COLUMNS):
         return Columns(text, pair)
     has_scores = _among(present, names.SCORE_COLUMNS)
@@ -111,13 +111,18 @@ def _check_only_measurement(sample: Sequence[Record], text: str, score: str, oth
 
     A corpus for language modelling often comes with measurements of each text, one of which is named score.
     """
-    numbers = {name: set(map(as_number, filled(sample, name))) for name in others if name != score}
+    numbers = {name: set(map(as_number, values)) for name, values in filled_columns(sample, others).items()}
+    numbers.pop(score, None)
     if measured := [name for name, values in numbers.items() if len(values) > 1 and None not in values]:
         raise ValueError(
             f"it is not clear whether {score} is to be predicted, or only describes the text as {measured[0]} does. "
             f"Give `{Columns(text, label=score).flags()} --task regression` to predict it, or "
             f"`{Columns(text).flags()} --task lm` to use the text alone"
         )
+
+
+def _not_identifying(sample: Sequence[Record], present: Sequence[str]) -> list[str]:
+    return [name for name, values in filled_columns(sample, present).items() if not is_identifying(name, values)]
 
 
 def _among(present: Sequence[str], known: Sequence[str]) -> list[str]:

@@ -10,7 +10,7 @@ from typing import Any
 
 from wavelet.jobs.data import kinds, names
 from wavelet.jobs.data.names import Columns, as_written
-from wavelet.jobs.data.values import Record, as_number, filled, is_messages, spread
+from wavelet.jobs.data.values import Record, as_number, filled, filled_columns, is_messages, records_by_column, spread
 
 _NUM_SAMPLED = 200
 _PLURAL_LABEL_COLUMNS = ("categories", "classes", "intents", "sentiments")
@@ -43,10 +43,11 @@ def check_preferences(records: Sequence[Record], present: Sequence[str], asked: 
 
 def check_not_tokens(records: Sequence[Record], columns: Sequence[str]) -> None:
     """Raise a ValueError if one of the columns that could be the text holds token ids, or words with their tags."""
+    sample = records_by_column(records[:_NUM_SAMPLED])
     for name in columns:
         if name == "input_ids":
             raise ValueError(f"it is already tokenized, and the command reads only text. {TOKENIZED}")
-        if _is_flat_list(next(iter(filled(records, name)), None)) and (tags := _tags_beside(records, name)):
+        if _is_flat_list(next(iter(filled(sample[name], name)), None)) and (tags := _tags_beside(sample[name], name)):
             raise ValueError(f"{tags} has a label for each word of {name}. {TOKEN_CLASSIFICATION}")
 
 
@@ -86,8 +87,8 @@ def _are_labels(file: Path, lines: Sequence[Record]) -> bool:
 
 def hint_at_several_labels(records: Sequence[Record], present: Sequence[str]) -> str:
     """Return a hint for an error message if several columns hold only 0 and 1, as in multi-label data."""
-    sample = records[:_NUM_SAMPLED]
-    flags = [name for name in present if set(map(as_number, filled(sample, name))) in ({0}, {1}, {0, 1})]
+    sample = filled_columns(records[:_NUM_SAMPLED], present)
+    flags = [name for name, values in sample.items() if set(map(as_number, values)) in ({0}, {1}, {0, 1})]
     listed = ", ".join(map(as_written, flags))
     return f". The columns {listed} look like one label each. {MULTI_LABEL}" if len(flags) > 1 else ""
 
@@ -98,7 +99,7 @@ def _is_flat_list(value: Any) -> bool:
 
 def _tags_beside(records: Sequence[Record], words: str | None) -> str | None:
     """The column that has one item for each item of the column `words`, if any."""
-    sample = [values for _, values in records[:_NUM_SAMPLED] if isinstance(values.get(words or ""), list)]
+    sample = [values for _, values in records if isinstance(values.get(words or ""), list)]
     for name in sample[0] if sample else ():
         pairs = ((values.get(name), values[words or ""]) for values in sample)
         if name != words and all(isinstance(tags, list) and len(tags) == len(items) for tags, items in pairs):

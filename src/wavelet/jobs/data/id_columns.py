@@ -66,5 +66,5 @@ def _could_be_ids(records: Sequence[Record], column: str) -> bool:
 
 
 def _tells_rows_apart(records: Sequence[Record], column: str) -> bool:
-    is_complete = _could_be_ids(records, column) and len(filled(records, column)) == len(records)
+    is_complete = not any(is_blank(values.get(column)) for _, values in records) and _could_be_ids(records, column)
     return is_complete and len({as_text(id_at(record, column)) for record in records}) == len(records)

@@ -11,7 +11,7 @@ from wavelet.jobs.data.image_files import ImageSource, are_image_names
 from wavelet.jobs.data.image_offers import offer_images
 from wavelet.jobs.data.image_store import EmbeddedImage
 from wavelet.jobs.data.names import HELD_OUT, TRAINING, Columns
-from wavelet.jobs.data.values import Record, columns_of, filled, spread, strings_in, warn_of_data
+from wavelet.jobs.data.values import Record, columns_of, filled_columns, spread, strings_in, warn_of_data
 
 _TEXT_NAMES = frozenset(
     {*names.TEXT_COLUMNS, *names.PROMPT_COLUMNS, *names.CHAT_COLUMNS, *(first for first, _ in names.PAIRS), "contents"}
@@ -31,8 +31,8 @@ def seems_to_be_images(records: Sequence[Record], present: Sequence[str]) -> boo
     """
     if _TEXT_NAMES.intersection(present):
         return False
-    for name in present:
-        if any(isinstance(value, dict) and isinstance(value.get("bytes"), bytes) for value in filled(records, name)):
+    for name, values in filled_columns(records, present).items():
+        if any(isinstance(value, dict) and isinstance(value.get("bytes"), bytes) for value in values):
             raise ValueError(
                 f"{name} holds images or other files themselves. For a model that takes images, give "
                 f"`--image {quoted(f'{{{name}}}')}`. Other files need a job file"
@@ -132,5 +132,5 @@ def check_namesakes(images: Sequence[ImageSource], template: str, table: Path, *
 
 def _image_columns(records: Sequence[Record], present: Sequence[str]) -> list[str]:
     """Return the columns that hold images, or else those that name them."""
-    embedded = [name for name in present if are_embedded(filled(spread(records), name))]
-    return embedded or [name for name in present if are_image_names(filled(records, name))]
+    embedded = [name for name, values in filled_columns(spread(records), present).items() if are_embedded(values)]
+    return embedded or [name for name, values in filled_columns(records, present).items() if are_image_names(values)]

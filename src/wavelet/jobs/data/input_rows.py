@@ -16,7 +16,16 @@ from wavelet.jobs.data.records import FileContents, read_files, read_whole
 from wavelet.jobs.data.sources import is_table
 from wavelet.jobs.data.tables import NoHeader
 from wavelet.jobs.data.templates import Template, UnknownField
-from wavelet.jobs.data.values import Record, columns_of, filled, is_blank, spread, string_at, warn_of_data
+from wavelet.jobs.data.values import (
+    Record,
+    columns_of,
+    filled,
+    filled_columns,
+    is_blank,
+    spread,
+    string_at,
+    warn_of_data,
+)
 
 
 class InputRow(NamedTuple):
@@ -147,8 +156,7 @@ class InputReader:
         # Only a record of the training says whether a model takes single texts or pairs.
         if self._trained_on.text or self._is_text_named or columns.pair or self._request.for_images:
             return
-        for name in unread:
-            values = filled(spread(records), name)
+        for name, values in filled_columns(spread(records), unread).items():
             if values and name not in self._request.ignored and kinds.are_texts(values) and kinds.is_prose(values):
                 remedy = f"If the model takes pairs, give `--pair-column {quoted(as_written(name))}`"
                 warn_of_data(f"{file}: the model reads {columns.text}, and not {name}. {remedy}.")

@@ -14,7 +14,16 @@ from wavelet.jobs.data.arrow import read_columnar
 from wavelet.jobs.data.names import PROMPT_COLUMNS, TEXT_COLUMNS, as_written, column_names
 from wavelet.jobs.data.sources import SUFFIXES, is_table, suffix_of
 from wavelet.jobs.data.tables import NoHeader, Wanted, table_records
-from wavelet.jobs.data.values import Record, WrittenNumber, columns_of, is_messages, size_of, spread, warn_of_data
+from wavelet.jobs.data.values import (
+    Record,
+    WrittenNumber,
+    columns_of,
+    is_messages,
+    size_of,
+    spread,
+    warn_of_data,
+    without_deep_levels,
+)
 from wavelet.jobs.data.wrapped import unwrap
 
 _SPACE = re.compile(r"\s*")
@@ -225,7 +234,7 @@ def _json_records(text: str, parse_float: type[float]) -> Iterator[Record]:
             raise ValueError(f"{place} is not JSON ({getattr(error, 'msg', error)}): {remedy}") from error
         if not isinstance(value, dict):
             raise ValueError(f"{place} is not a JSON object: {remedy}")
-        yield _record(place, value)
+        yield _record(place, without_deep_levels(value))
         index = skip(end)
         if is_array and text.startswith(",", index):
             index = skip(index + 1)

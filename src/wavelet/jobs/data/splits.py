@@ -5,10 +5,9 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any
 
 from wavelet.jobs.data.kinds import are_short
-from wavelet.jobs.data.names import HELD_OUT, PLACEHOLDER, TRAINING, ignoring, normalize
+from wavelet.jobs.data.names import HELD_OUT, PLACEHOLDER, TRAINING, column_name, ignoring, normalize
 from wavelet.jobs.data.rows import RowSelection, dropping
-from wavelet.jobs.data.templates import values_at
-from wavelet.jobs.data.values import is_blank, spelling, spread, warn_of_data
+from wavelet.jobs.data.values import Record, is_blank, spelling, spread, unwrapped, warn_of_data
 
 _MAX_SPLITS = 20  # a column with more values is something else, and is not read to its end
 _SPLIT_NAME = re.compile(r"(.*[_.])?(split(set)?|partition)(_?(name|id|label))?")
@@ -27,10 +26,21 @@ def check_splits(rows: RowSelection, columns: Sequence[str], source: str) -> Non
         columns: The columns to examine, which are those that have no role and are not ignored.
         source: The name of the data in warnings.
     """
-    sample = [values for _, values in spread(rows.records)]
-    for column in columns:
-        for path in dict.fromkeys(path for values in sample for path in _paths(column, values.get(column))):
-            _check_field(rows, path, column, source)
+    examined = set(columns)
+    sampled: dict[str, tuple[str, str]] = {}  # the first spelling and the column of each field
+    for column, path, value in _fields(spread(rows.records), examined):
+        if not isinstance(value, dict):
+            sampled.setdefault(normalize(path), (path, column))
+
+    # One pass serves all fields, since an object that is keyed by ids has other fields in each row.
+    values: dict[str, list[Any]] = {name: [] for name in sampled}
+    for _, path, value in _fields(rows.records, examined):
+        if (name := column_name(path)) in values:
+            values[name].append(unwrapped(value))
+    for name, (path, column) in sampled.items():
+        if len(values[name]) < len(rows.records):
+            values[name].append(None)  # for the rows that lack the field
+        _check_field(_few_spellings(values[name]), path, column, source, is_chosen=name in rows.filtered)
 
 
 def are_splits(name: str, values: Iterable[Any]) -> bool:
@@ -38,12 +48,19 @@ def are_splits(name: str, values: Iterable[Any]) -> bool:
     return bool(_SPLIT_NAME.fullmatch(name) or _held_out(name, _few_spellings(values)))
 
 
-def _paths(path: str, value: Any) -> Iterator[str]:
+def _fields(records: Sequence[Record], columns: Collection[str]) -> Iterator[tuple[str, str, Any]]:
+    """Yield the column, the path and the value of each cell in these columns, and of each field inside one."""
+    for _, values in records:
+        for column, cell in values.items():
+            if column in columns:
+                yield from ((column, path, value) for path, value in _with_fields(column, cell))
+
+
+def _with_fields(path: str, value: Any) -> Iterator[tuple[str, Any]]:
+    yield path, value
     if isinstance(value, dict):
         for key, field in value.items():
-            yield from _paths(f"{path}.{key}", field)
-    else:
-        yield path
+            yield from _with_fields(f"{path}.{key}", field)
 
 
 def refuse_held_out(finding: str, path: str, column: str, held_out: Sequence[str], *, source: str, warns: bool) -> None:
@@ -55,9 +72,10 @@ def refuse_held_out(finding: str, path: str, column: str, held_out: Sequence[str
     warn_of_data(f"{source}: {finding}, and they are trained on. `{ignoring(column)}` accepts that.")
 
 
-def _check_field(rows: RowSelection, path: str, column: str, source: str) -> None:
-    name, splits = normalize(path), _few_spellings(values_at(rows.records, path))
-    held_out, is_chosen = _held_out(name, splits), name in rows.filtered
+def _check_field(splits: list[str], path: str, column: str, source: str, *, is_chosen: bool) -> None:
+    """Check a field whose distinct values are ``splits``. ``is_chosen`` says that ``--drop-rows`` has used it."""
+    name = normalize(path)
+    held_out = _held_out(name, splits)
     if held_out:
         finding = f"the column {path} marks rows as held out"
         refuse_held_out(finding, path, column, held_out, source=source, warns=is_chosen or held_out == splits)

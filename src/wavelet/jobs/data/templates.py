@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from wavelet.jobs.data.names import TemplateName, as_written, normalize
-from wavelet.jobs.data.values import Record, is_blank, is_messages, parsed_cell, string_at, warn_of_data
+from wavelet.jobs.data.values import Record, is_blank, is_messages, parsed_cell, string_at, unwrapped, warn_of_data
 
 _PIECE = re.compile(r"\{\{|\}\}|\\[nt\\]|\{[^{}]*\}|[{}]|[^{}\\]+|\\")
 _ESCAPES = {"{{": "{", "}}": "}", r"\n": "\n", r"\t": "\t", "\\\\": "\\"}
@@ -127,7 +127,7 @@ def values_at(records: Sequence[Record], path: str) -> Iterator[Any]:
     column, steps = normalize(path), _steps(as_written(path))
     for _, values in records:
         value = values.get(column) if column in values or len(steps) < 2 else _follow(values, steps)
-        yield value[0] if isinstance(value, list) and len(value) == 1 else value
+        yield unwrapped(value)
 
 
 def _steps(path: str) -> tuple[_Step, ...]:

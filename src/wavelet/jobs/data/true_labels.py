@@ -12,7 +12,7 @@ from wavelet.jobs.data.names import HELD_OUT, normalize
 from wavelet.jobs.data.own_outputs import holds_predictions
 from wavelet.jobs.data.sources import is_table
 from wavelet.jobs.data.templates import paths_in
-from wavelet.jobs.data.values import Record, filled, warn_of_data
+from wavelet.jobs.data.values import Record, filled_columns, warn_of_data
 
 _PREDICTED_COLUMNS = {"label", "score"}
 
@@ -44,7 +44,7 @@ def check_all_are_listed(examples: Examples, records: Sequence[Record], tree: Im
     """Stop if a folder has images that its table omits, unless they are another split's or lie beside the data."""
     listed = set(map(os.path.abspath, examples.texts))
     parts = {_part_of(image, tree) for image in tree.images if os.path.abspath(image) in listed}  # noqa: PTH100
-    cells = (cell for name in examples.ignored for cell in filled(records, name))
+    cells = (cell for values in filled_columns(records, examples.ignored).values() for cell in values)
     named_elsewhere = {PureWindowsPath(cell).name for cell in cells if is_image(cell)}  # as masks are
     expected = [image for image in tree.images if _part_of(image, tree) in parts and image.name not in named_elsewhere]
     num_omitted = len(set(map(os.path.abspath, expected)) - listed) - sum(examples.left_out.values())

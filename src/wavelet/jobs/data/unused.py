@@ -23,7 +23,9 @@ from wavelet.jobs.data.values import (
     Record,
     as_number,
     filled,
+    filled_columns,
     is_blank,
+    records_by_column,
     spelling,
     spread,
     text_in,
@@ -52,12 +54,14 @@ def check_columns(
         chosen: The columns that are used as the text, the second text, the label and the answer.
         generates: Whether the model learns to write answers.
     """
-    values = {name: [value for value in filled(records, name) if value not in ("[]", "{}")] for name in unused}
+    having = records_by_column(records)
+    values = {name: [value for value in filled(having[name], name) if value not in ("[]", "{}")] for name in unused}
     unused = [name for name in unused if values[name]]
-    known = [name for name in unused if _is_known_to_matter(name, values[name], generates)]
+    known = {name for name in unused if _is_known_to_matter(name, values[name], generates)}
     others = [] if request.asked.text or request.like else [name for name in unused if name not in known]
-    doubtful = [name for name in others if not _is_harmless(records, name, values[name], chosen, generates)]
-    parts = [name for name in known if not _is_copy(records, name, chosen)]
+    others = [name for name in others if not _is_harmless(records, name, values[name], chosen, generates)]
+    doubtful = [name for name in others if not _is_copy(having[name], name, chosen)]
+    parts = [name for name in unused if name in known and not _is_copy(having[name], name, chosen)]
     parts += [name for name in doubtful if name in _PARTS]
     if parts:
         raise ValueError(_explain(records, parts, chosen, generates))
@@ -71,13 +75,12 @@ def check_columns(
 def check_recorded_numbers(records: Sequence[Record], unused: Sequence[str], chosen: Columns) -> None:
     """Raise a ValueError if a column that a model knows only by its number has no texts here, and an unused one has."""
 
-    def holds_texts(name: str) -> bool:
-        values = filled(spread(records), name)
+    def holds_texts(values: Sequence[Any]) -> bool:
         return kinds.are_texts(values) and not are_identifiers(values)
 
     read = [path for column in (chosen.text, chosen.pair) if column for path in paths_in(column)]
-    misplaced = [path for path in read if path.isdecimal() and not holds_texts(path)]
-    if misplaced and any(map(holds_texts, unused)):
+    misplaced = [path for path in read if path.isdecimal() and not holds_texts(filled(spread(records), path))]
+    if misplaced and any(map(holds_texts, filled_columns(spread(records), unused).values())):
         offer = offer_texts(records, needs_pair=bool(chosen.pair))
         raise ValueError(f"the model was trained on column {misplaced[0]}, which has no texts in this table. {offer}")
 
@@ -137,7 +140,7 @@ def _is_harmless(records: Sequence[Record], name: str, values: Sequence[Any], ch
     is_measurement = "weight" not in name and all(as_number(value) is not None for value in values)
     if not generates and (is_constant or is_measurement or (is_other_label and all(map(_is_note, values)))):
         return True
-    return are_identifiers(values) or _is_copy(records, name, chosen)
+    return are_identifiers(values)
 
 
 def _is_note(value: Any) -> bool:
@@ -171,14 +174,15 @@ def _words(value: Any) -> str:
 
 def _explain(records: Sequence[Record], doubtful: Sequence[str], chosen: Columns, generates: bool) -> str:
     for name in doubtful:
-        if generates and (bad := _rejecting_value(name, filled(records, name))):
+        if generates and name in _VERDICTS and (bad := _rejecting_value(name, filled(records, name))):
             rest = _ignoring(doubtful, but=name)
             return (
                 f"the column {name} is {bad} for some answers, which seems to mark them as bad. Give "
                 f"`--drop-rows {_quoted(name)}={bad}{rest}` to use the others, or "
                 f"`{ignoring(*doubtful)}` to use all"
             )
-    uses = [use for name in doubtful for use in _uses(records, name, doubtful, chosen)]
+    usable = [name for name in doubtful if name in ("chosen", *names.ANSWER_COLUMNS, *names.CHOICE_COLUMNS)]
+    uses = [use for name in usable for use in _uses(records, name, doubtful, chosen)]
     could_be_texts = _PARTS.difference(names.REASONING_COLUMNS).issuperset(doubtful) and not uses
     refusal = _refusal("the column", doubtful, uses, f"{show_and_offer(records, None)}. " if could_be_texts else "")
     return f"{refusal}. {forms.TOOL_CALLS}" if {"tools", "functions"} & set(doubtful) else refusal

@@ -5,6 +5,7 @@ import json
 import math
 import re
 import unicodedata
+from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
@@ -14,6 +15,8 @@ from wavelet._utils.text.warnings import DataWarning, warn
 
 _NUM_SAMPLED = 1000
 _NUMBER_BYTES = 8
+_MAX_DEPTH = 100  # far deeper than any template reaches, and a tenth of Python's limit on recursion
+_CONTAINERS = (list, dict)
 _SURROGATE = re.compile(r"[\ud800-\udfff]")
 
 Record = tuple[str, dict[str, Any]]
@@ -50,6 +53,24 @@ def filled(records: Sequence[Record], column: str) -> list[Any]:
     return [value for _, values in records if not is_blank(value := values.get(column))]
 
 
+def records_by_column(records: Sequence[Record]) -> defaultdict[str, list[Record]]:
+    """Return the records that have each column.
+
+    A loop over the columns needs this, since all records for each column are too many if rows have keys of their own.
+    """
+    by_column = defaultdict[str, list[Record]](list)
+    for record in records:
+        for name in record[1]:
+            by_column[name].append(record)
+    return by_column
+
+
+def filled_columns(records: Sequence[Record], columns: Sequence[str]) -> dict[str, list[Any]]:
+    """Return the `filled` values of each of these columns, in linear time."""
+    having = records_by_column(records)
+    return {name: filled(having[name], name) for name in columns}
+
+
 def is_blank(value: Any) -> bool:
     """Whether a value holds nothing. Tables write a missing number as NaN."""
     if isinstance(value, str):
@@ -69,12 +90,30 @@ def has_roles(value: Any) -> bool:
     return is_messages(value) and isinstance(value[0], dict) and bool(value[0].keys() & {"role", "from"})
 
 
+def unwrapped(value: Any) -> Any:
+    """Return the item of a list that has only one. Other values stay as they are."""
+    return value[0] if isinstance(value, list) and len(value) == 1 else value
+
+
 def parsed_cell(value: Any) -> Any:
     """Return the list or object that a string spells in JSON, or as pandas writes it. Other values stay as they are."""
     if isinstance(value, str) and value.lstrip().startswith(("[", "{")):
         for parse in (json.loads, ast.literal_eval):  # both read only literals
             with suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
-                return parse(value.strip())
+                return without_deep_levels(parse(value.strip()))
+    return value
+
+
+def without_deep_levels(value: Any) -> Any:
+    """Empty the lists and objects that lie too deep in a parsed value, in place, so that any code can recurse on it."""
+    level = [value] if isinstance(value, _CONTAINERS) else []
+    for _ in range(_MAX_DEPTH):
+        if not level:
+            break
+        contents = (outer.values() if isinstance(outer, dict) else outer for outer in level)
+        level = [item for items in contents for item in items if isinstance(item, _CONTAINERS)]
+    for container in level:
+        container.clear()
     return value
 
 
