@@ -6,6 +6,7 @@ import json
 import pytest
 
 from tests.jobs.data_files import ASKED, MESSAGES, as_parquet, lines, texts_and_labels
+from wavelet._utils.text.warnings import DataWarning
 from wavelet.jobs.data import decoding
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*only (line|row)")
@@ -109,6 +110,42 @@ def test_the_parts_of_a_message_are_joined_and_each_needs_a_text(read):
         return lines({"messages": [{"role": "user", "content": "Tea?"}, {"role": "assistant", "content": parts}]})
 
     assert read(chat(text="water."), "jsonl").chats[0][1].content == "Boil water."
-    for content in (chat(text=None), chat(value="water.")):
+    for content in (chat(text=None, value="water."), chat(value="water.")):
         with pytest.raises(ValueError, match="message 2 of line 1 has a part without a text"):
             read(content, "jsonl")
+
+
+@pytest.mark.parametrize("suffix", ["jsonl", "json", "parquet"])
+@pytest.mark.parametrize(
+    "null",
+    [None, {"role": "user", "content": None}, {"role": "system", "content": None}, {"role": None, "content": "Tea?"}],
+)
+def test_a_chat_with_a_null_message_is_left_out(read, null, suffix):
+    rows = [{"messages": [null, *MESSAGES]}, {"messages": MESSAGES}, {"messages": MESSAGES}]
+    content = {"jsonl": lines(*rows), "json": json.dumps(rows), "parquet": as_parquet(rows)}[suffix]
+    with pytest.warns(DataWarning, match=r"left out 1 of 3 rows with a null message, first (line|row) 1"):
+        examples = read(content, suffix)
+    assert (examples.chats, examples.left_out) == ([ASKED] * 2, {"with a null message": 1})
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"messages": [{"from": "human", "value": None}, MESSAGES[1]]},
+        {"messages": [{"role": "user", "parts": None}, MESSAGES[1]]},
+        {"messages": [{"role": "user", "parts": [None]}, MESSAGES[1]]},
+        {"messages": [{"role": "user", "content": [{"type": "text", "text": None}]}, MESSAGES[1]]},
+        {"messages": [{"role": "user", "content": float("nan")}, MESSAGES[1]]},
+        {"history": [[None, "An elm."]]},
+        {"history": [{"role": "user", "content": None}, MESSAGES[1]]},
+        {"system": {"role": "system", "content": None}},
+    ],
+)
+def test_a_null_message_in_any_form_is_left_out(read, fields):
+    with pytest.warns(DataWarning, match="left out 1 of 2 rows with a null message, first line 2"):
+        assert read(lines({"messages": MESSAGES}, {"messages": MESSAGES} | fields)).chats == [ASKED]
+
+
+def test_a_message_with_a_misspelt_key_is_not_taken_for_a_null_one(read):
+    with pytest.raises(ValueError, match="message 1 of line 2 needs a role and a text"):
+        read(lines({"messages": MESSAGES}, {"messages": [{"role": "user", "contnet": "Tea?"}, MESSAGES[1]]}))

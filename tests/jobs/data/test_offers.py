@@ -67,3 +67,30 @@ def test_lists_of_classes_are_named_and_not_offered_as_scores(read, labels):
     with pytest.raises(ValueError, match=r"seems to list several classes.*multi_label"):
         read(content, "tsv", remedies_in(refusal)[0])
     assert "regression" not in str(refusal.value)
+
+
+@pytest.mark.parametrize("column", ["prompt", "messages"])
+@pytest.mark.parametrize("is_message", [False, True])
+def test_messages_without_a_reply_are_offered_as_the_prompt(remedies, column, is_message):
+    prompts = [[{"role": "user", "content": text}] for text in TEXTS]
+    replies = [[{"role": "assistant", "content": reply}] if is_message else reply for reply in REPLIES]
+    content = table(**{column: prompts}, details=[{"solution": reply} for reply in replies])
+    (examples,) = remedies(content, "to generate answers")
+    assert examples.chats == [
+        [("user", text, False), ("assistant", reply, True)] for text, reply in zip(TEXTS, REPLIES, strict=True)
+    ]
+
+
+@pytest.mark.parametrize(
+    ("roles", "offers"),
+    [
+        (["system", "human"], ["--prompt '{turns}' --answer '{?}'"]),
+        (["human", "gpt"], ["--text '{turns}' --task lm"]),
+        (["human", "gpt", "human"], ["--text '{turns}' --task lm", "--prompt '{turns}' --answer '{?}'"]),
+    ],
+)
+def test_the_offers_for_messages_depend_on_who_speaks(read, roles, offers):
+    turns = [[{"from": role, "value": text} for role in roles] for text in TEXTS]
+    with pytest.raises(ValueError, match="`--") as refusal:
+        read(table(turns=turns, remark=REPLIES))
+    assert remedies_in(refusal) == offers

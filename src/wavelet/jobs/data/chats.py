@@ -9,7 +9,8 @@ from wavelet.jobs.data.names import normalize
 from wavelet.jobs.data.values import is_blank, is_messages, spread
 
 _WRITTEN_CHAT = re.compile(r"""\s*\[\s*\{\s*["'](role|from|human|system|content|value|parts)["']\s*:""")
-_ROLES = ("system", "developer", "user", "assistant", "tool")
+_ASKING_ROLES = ("system", "developer", "user")
+_ROLES = (*_ASKING_ROLES, "assistant", "tool")
 _SYNONYMS = {"human": "user", "gpt": "assistant", "model": "assistant", "bot": "assistant", "chatbot": "assistant"}
 _TOOL_ROLES = ("function_call", "function", "observation", "tool_call", "tool_response", "ipython")
 _TOOL_PARTS = ("tool_use", "tool_result", "toolUse", "toolResult", "functionCall", "functionResponse")
@@ -31,6 +32,10 @@ class Message(NamedTuple):
 Chat = list[Message]
 
 
+class NullMessage(ValueError):
+    """A message is null, or its role or its text is. That makes its row incomplete, and not the file malformed."""
+
+
 def read_messages(value: Any, place: str, *, answers: bool = True, reasoning: str | None = None) -> Chat:
     """Read one or a list of messages with ``role`` and ``content``, or with ShareGPT's ``from`` and ``value``.
 
@@ -40,9 +45,12 @@ def read_messages(value: Any, place: str, *, answers: bool = True, reasoning: st
         reasoning: The field whose text goes before a message's content.
 
     Raises:
+        NullMessage: A message, its role or its text is null. An assistant's null content is an empty answer instead.
         ValueError: A message is not plain text.
     """
     messages = [value] if isinstance(value, dict) else value
+    if isinstance(messages, list) and None in messages:
+        raise NullMessage(place)
     if not isinstance(messages, list) or not messages or not all(isinstance(message, dict) for message in messages):
         raise ValueError(f'{place} has no list of messages: write each as {{"role": "user", "content": "..."}}')
     chat = []
@@ -81,6 +89,11 @@ def has_answer(chat: Chat) -> bool:
     return any(message.is_answer and message.content.strip() for message in chat[1:])
 
 
+def are_replies(messages: Sequence[Any]) -> list[bool]:
+    """Return for each unread message whether it comes from someone other than the user and the system."""
+    return [isinstance(message, dict) and _role_of(message) not in _ASKING_ROLES for message in messages]
+
+
 def other_fields(value: Any) -> Iterator[tuple[str, Any]]:
     """Yield the name and value of each field of these messages that `read_messages` does not read by itself."""
     for message in value if isinstance(value, list) else [value]:
@@ -104,11 +117,14 @@ def _single_messages(messages: Sequence[dict[str, Any]]) -> Iterator[dict[str, A
             yield message
 
 
-def _role_and_content(message: dict[str, Any], place: str) -> tuple[str, str]:
+def _role_of(message: dict[str, Any]) -> Any:
     role = message.get("role") or message.get("from")
+    return _SYNONYMS.get(normalize(role), normalize(role)) if isinstance(role, str) else role
+
+
+def _role_and_content(message: dict[str, Any], place: str) -> tuple[str, str]:
+    role = _role_of(message)
     content = next((message[name] for name in _CONTENT_FIELDS if name in message), None)
-    if isinstance(role, str):
-        role = _SYNONYMS.get(normalize(role), normalize(role))
     if message.get("tool_calls") or message.get("function_call") or role in _TOOL_ROLES:
         raise ValueError(f"{place} calls a tool. {forms.TOOL_CALLS}")
     if isinstance(content, list):
@@ -116,6 +132,9 @@ def _role_and_content(message: dict[str, Any], place: str) -> tuple[str, str]:
     has_null_content = content is None and ("content" in message or "value" in message)
     if has_null_content and role == "assistant":
         content = ""
+    has_null_role = role is None and ("role" in message or "from" in message)
+    if has_null_role or (_is_null(content) and not message.keys().isdisjoint(_CONTENT_FIELDS)):
+        raise NullMessage(place)
     if not isinstance(role, str) or not isinstance(content, str):
         raise ValueError(f"{place} needs a role and a text as its content: add what it lacks")
     if role not in _ROLES:  # a misspelt assistant would be left out of the loss
@@ -123,13 +142,22 @@ def _role_and_content(message: dict[str, Any], place: str) -> tuple[str, str]:
     return role, content
 
 
+def _is_null(value: Any) -> bool:
+    """Whether a value is missing. An empty string is a text."""
+    return is_blank(value) and not isinstance(value, str)
+
+
 def _joined_parts(parts: list[Any], place: str) -> str:
+    if None in parts:
+        raise NullMessage(place)
     for part in parts:
         kind = _kind_of(part)
         if kind in _TOOL_PARTS:
             raise ValueError(f"{place} calls a tool. {forms.TOOL_CALLS}")
         if kind != "text":
             raise ValueError(f"{place} has a part of the type {kind!r}: keep only its text, or write a job file")
+        if "text" in part and all(field is None for name, field in part.items() if name != "type"):
+            raise NullMessage(place)
         if part.get("text") is None:
             raise ValueError(f'{place} has a part without a text: put it under the key "text", or delete the part')
     return "".join(str(part["text"]) for part in parts)

@@ -4,11 +4,20 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from wavelet.jobs.data import missing, names, unused
-from wavelet.jobs.data.chats import Chat, Message, has_answer, read_messages, read_system_prompt, with_reasoning
+from wavelet.jobs.data.chats import (
+    Chat,
+    Message,
+    NullMessage,
+    has_answer,
+    read_messages,
+    read_system_prompt,
+    with_reasoning,
+)
 from wavelet.jobs.data.choices import Question, has_choices, read_questions
 from wavelet.jobs.data.examples import DataRequest, Examples
 from wavelet.jobs.data.labels import name_classes
 from wavelet.jobs.data.names import Columns
+from wavelet.jobs.data.offers import show_and_offer
 from wavelet.jobs.data.rows import RowSelection
 from wavelet.jobs.data.values import (
     Record,
@@ -41,7 +50,7 @@ def chat_examples(
     class_names: Mapping[str, Sequence[str]],
     request: DataRequest,
 ) -> Examples:
-    """Return the chats in the rows, and leave out those without an answer. Companions are sought among ``present``."""
+    """Return the chats in the rows, and leave out the incomplete ones. Companions are sought among ``present``."""
     companions = _find_companions(rows.records, present, columns, request.reasoning)
     companions = companions._replace(system=request.system or companions.system)
     holders = [name for name in (columns.text, columns.answer, companions.history) if name]
@@ -56,8 +65,11 @@ def chat_examples(
     fields.pop(request.reasoning or "", None)
     unused.check_fields({name: values for name, values in fields.items() if name not in request.ignored})
 
-    unanswered = {id(record) for record, chat in zip(rows.records, chats, strict=True) if not has_answer(chat)}
-    rows.leave_out(lambda record: id(record) in unanswered, "no answer from the assistant")
+    chat_of = dict(zip(map(id, rows.records), chats, strict=True))
+    rows.leave_out(lambda record: not chat_of[id(record)], "a null message")
+    if not (columns.answer or any(message.is_answer for chat in chats for message in chat)):
+        raise ValueError(f"its chats have no answer from the assistant. {show_and_offer(rows.records, 'lm')}")
+    rows.leave_out(lambda record: not has_answer(chat_of[id(record)]), "no answer from the assistant")
     chats = [chat for chat in chats if has_answer(chat)]
     prompts = [next(chat[i].content for i in range(len(chat)) if chat[i + 1].is_answer) for chat in chats]
     found = {role: name for role, name in companions._asdict().items() if name}
@@ -97,7 +109,9 @@ def _find_companions(
 def _read_conversations(
     records: Sequence[Record], columns: Columns, companions: Companions, *, class_names: Mapping[str, Sequence[str]]
 ) -> list[Chat]:
-    """Return a conversation for each record. `class_names` maps each column of class ids to its class names.
+    """Return a conversation for each record, which is empty if the record has a null message.
+
+    `class_names` maps each column of class ids to its class names.
 
     Raises:
         ValueError: A record's messages, choices, history, system prompt or answer are malformed.
@@ -111,16 +125,23 @@ def _read_conversations(
         questions = [Question("", answer) for answer in answers]
     chats = []
     for record, question in zip(records, questions, strict=True):
-        chat = _prompt(record, columns, companions, question)
-        chat += _answer(record, columns.answer, companions.reasoning, question)
-        if companions.reasoning and chat[-1].is_answer and chat[-1].content.strip():
-            content = with_reasoning(chat[-1].content, record[1].get(companions.reasoning))
-            chat[-1] = chat[-1]._replace(content=content)
-        chat = _with_system_and_history(chat, record, companions)
-        if has_answer(chat):  # Otherwise it will be left out.
-            check_characters("".join(message.content for message in chat), record[0])
-        chats.append(chat)
+        try:
+            chats.append(_conversation(record, columns, companions, question))
+        except NullMessage:
+            chats.append([])
     return chats
+
+
+def _conversation(record: Record, columns: Columns, companions: Companions, question: Question | None) -> Chat:
+    chat = _prompt(record, columns, companions, question)
+    chat += _answer(record, columns.answer, companions.reasoning, question)
+    if companions.reasoning and chat[-1].is_answer and chat[-1].content.strip():
+        content = with_reasoning(chat[-1].content, record[1].get(companions.reasoning))
+        chat[-1] = chat[-1]._replace(content=content)
+    chat = _with_system_and_history(chat, record, companions)
+    if has_answer(chat):  # Otherwise it will be left out.
+        check_characters("".join(message.content for message in chat), record[0])
+    return chat
 
 
 def _prompt(record: Record, columns: Columns, companions: Companions, question: Question | None) -> Chat:
@@ -175,6 +196,8 @@ def _earlier_turns(history: Any, place: str, companions: Companions) -> Chat:
     history = parsed_cell(history)
     if is_messages(history):
         return read_messages(history, place, answers=False, reasoning=companions.reasoning)
+    if isinstance(history, list) and any(turn is None or (isinstance(turn, list) and None in turn) for turn in history):
+        raise NullMessage(place)
     if isinstance(history, list) and all(map(_is_pair_of_texts, history)):
         return [Message(role, text) for pair in history for role, text in zip(("user", "assistant"), pair, strict=True)]
     raise ValueError(

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from wavelet.jobs.data import kinds, names
+from wavelet.jobs.data.chats import are_replies
 from wavelet.jobs.data.names import (
     PLACEHOLDER,
     Columns,
@@ -107,7 +108,7 @@ def _offers(fields: _Fields, task: str | None) -> Iterator[tuple[str, str]]:
     if task not in (None, "lm"):
         return
     if chats:
-        yield f"{Columns(only(chats)).templates()} --task lm", "use the chats"
+        yield from _chat_offers({path: fields[path] for path in chats}, answers)
     elif len(texts) == 1:
         yield f"{Columns(texts[0]).templates()} --task lm", "use the text alone"
     else:
@@ -115,6 +116,26 @@ def _offers(fields: _Fields, task: str | None) -> Iterator[tuple[str, str]]:
         yield Columns(prompt, answer=only(answers)).templates(), "generate answers"
         if not (answers or classes) or task == "lm":
             yield f"{Columns(only(prose, ['text'])).templates()} --task lm", "use a text alone"
+
+
+def _chat_offers(chats: _Fields, answers: Sequence[str]) -> Iterator[tuple[str, str]]:
+    """Yield the offers for fields with messages, which may be whole chats, or only their prompts or their replies.
+
+    ``answers`` lists the fields of plain text whose names mark them as answers.
+    """
+    whole, prompts, replies = [], [], []
+    for path, values in chats.items():
+        turns = [are_replies(value) for value in values if has_roles(value)]
+        if any(any(is_reply[1:]) for is_reply in turns):
+            whole.append(path)
+        if sum(is_reply[-1] for is_reply in turns) <= len(turns) / 2:
+            prompts.append(path)
+        elif path not in whole:
+            replies.append(path)
+    if whole:
+        yield f"{Columns(only(whole)).templates()} --task lm", "use the chats"
+    if prompts or not whole:
+        yield Columns(only(prompts), answer=only([*answers, *replies])).templates(), "generate answers"
 
 
 def _predicting(texts: Sequence[str], labels: Sequence[str], *, is_sole: bool) -> tuple[str, str]:
