@@ -73,6 +73,41 @@ def test_files_for_evaluation_are_not_trained_on(names):
     assert examples("--data 'd [1]' --validation 'd [1]/test-0.jsonl'").texts == list(names)
 
 
+@pytest.mark.parametrize(
+    ("name", "validation"),
+    [("{}.jsonl", ["valid"]), ("{}.parquet", ["valid-0", "valid-1"]), ("{0}/{0}.jsonl", ["dev"])],
+)
+def test_the_offers_for_three_splits_validate_and_never_join_the_test_split(name, validation):
+    write(*(f"d/{name.format(split)}" for split in ("train", "test", *validation)))
+
+    def offers(flags):
+        with pytest.raises(ValueError, match="seem to be for evaluation") as refusal:
+            settings_of(flags).read_data()
+        return remedies_in(refusal)[:-1]
+
+    (offer,) = offers("--data d")
+    data = settings_of(offer).read_data()
+    assert (data.examples.texts, data.validation.texts) == (["train"], validation)
+
+    training = f"--data d/{name.format('train')}"
+    held_out = offers(f"{training} --validation d")
+    assert [settings_of(f"{training} {flags}").read_data().validation.texts for flags in held_out] == [
+        validation,
+        ["test"],
+    ]
+    assert offers(f"--data d {held_out[0]}") == [training]
+
+
+def test_the_offers_for_a_saved_dataset_name_its_validation_split():
+    for split in ("test", "train", "validation"):
+        save_to_disk(f"d/{split}", ["a", "b"] * 2)
+    Path("d/dataset_dict.json").write_text('{"splits": ["test", "train", "validation"]}')
+    for flags, offer in (("--data d", "--data d/train "), ("--data d/train --validation d", "")):
+        with pytest.raises(ValueError, match="it has the splits") as refusal:
+            settings_of(flags).read_data()
+        assert remedies_in(refusal) == [f"{offer}--validation d/validation"]
+
+
 def test_files_of_other_formats_are_never_passed_over_in_silence():
     write("d/a.jsonl", "d/cover.png")
     with pytest.warns(DataWarning, match="left out 1 of 2 files"):

@@ -132,13 +132,13 @@ def _matching(pattern: Path, option: SourceOption, held_out: Collection[Path]) -
 
 def _in_folder(folder: Path, option: SourceOption, held_out: Collection[Path]) -> list[Path]:
     if splits := _listed(folder / "dataset_dict.json", "splits"):
-        return _in_folder(_only_split(folder, splits, option), option, held_out)
+        return _in_folder(_only_split(folder, splits, option, held_out), option, held_out)
     if shards := _listed(folder / "state.json", "_data_files"):  # the other Arrow files there are caches
         return [folder / shard["filename"] for shard in shards]
 
     found = files_at(folder, lambda path: _may_be_data(path) and not is_image(path))  # a table may list those
     files = _of_known_formats(folder, [file for file in found if file.resolve() not in held_out])
-    _check_one_split(folder, files, option)
+    _check_one_split(folder, files, option, held_out)
     _check_one_format(folder, files, option)
     return files
 
@@ -171,28 +171,42 @@ def _listed(file: Path, key: str) -> list[Any]:
         return []
 
 
-def _only_split(folder: Path, splits: Sequence[str], option: SourceOption) -> Path:
+def _only_split(folder: Path, splits: Sequence[str], option: SourceOption, held_out: Collection[Path]) -> Path:
     if len(splits) == 1:
         return folder / splits[0]
-    suited = (split for split in splits if bool(HELD_OUT.search(split)) == option.is_held_out)
-    remedy = option.naming(folder / next(suited, splits[0]))
+    suited = [split for split in splits if bool(HELD_OUT.search(split)) == option.is_held_out] or splits
+    chosen = (_for_validation(suited) or suited)[0]
+    remedy = option.naming(folder / chosen)
+    validation = _for_validation([split for split in splits if split != chosen])
+    if validation and _lacks_validation(option, held_out):
+        remedy += f" {VALIDATION_DATA.naming(folder / validation[0])}"
     raise ValueError(f"{folder}: it has the splits {', '.join(splits)}. Name one in its place, as in `{remedy}`.")
 
 
-def _check_one_split(folder: Path, files: Sequence[Path], option: SourceOption) -> None:
-    training, held_out = list[Path](), list[Path]()
-    for file in files:
-        (held_out if HELD_OUT.search(str(file.relative_to(folder)).lower()) else training).append(file)
-    if training and held_out:
-        named = [file for file in training if TRAINING.search(str(file.relative_to(folder)).lower())]
-        remedy = _selecting(held_out if option.is_held_out else named or training, option)
-        if not option.is_held_out and len(held_out) == 1:
-            remedy += f" {_selecting(held_out, VALIDATION_DATA)}"
-        raise ValueError(
-            f"{folder}: it has both {option.other_data} and files such as {held_out[0].relative_to(folder)}, which "
-            f"seem to be for evaluation. In place of the folder, give `{remedy}` for one kind, or "
-            f"`{option.naming(Path(glob.escape(str(folder)), '**', '*'))}` for all files."
-        )
+def _lacks_validation(option: SourceOption, held_out: Collection[Path]) -> bool:
+    """Whether training data is being read, and ``--validation`` has given no files."""
+    return not option.is_held_out and not any(suffix_of(file) in SUFFIXES for file in held_out)
+
+
+def _check_one_split(folder: Path, files: Sequence[Path], option: SourceOption, held_out: Collection[Path]) -> None:
+    """Raise a ValueError if a folder has both training and evaluation files. No offer joins validation and test."""
+    names = {str(file.relative_to(folder)): file for file in files}
+    marked = [name for name in names if HELD_OUT.search(name.lower())]
+    if not 0 < len(marked) < len(names):
+        return
+    validation = [names.pop(name) for name in _for_validation(marked) or marked]
+    tests = [names.pop(name) for name in marked if name in names]
+    if option.is_held_out:
+        remedies = [_selecting(split, option) for split in (validation, tests) if split]
+    else:
+        training = [file for name, file in names.items() if TRAINING.search(name.lower())] or list(names.values())
+        validating = f" {_selecting(validation, VALIDATION_DATA)}" if _lacks_validation(option, held_out) else ""
+        remedies = [_selecting(training, option) + validating]
+    raise ValueError(
+        f"{folder}: it has both {option.other_data} and files such as {marked[0]}, which seem to be for evaluation. "
+        f"In place of the folder, give {' or '.join(f'`{remedy}`' for remedy in remedies)} for one kind, or "
+        f"`{option.naming(Path(glob.escape(str(folder)), '**', '*'))}` for all files."
+    )
 
 
 def _warn_of_mixed_splits(pattern: Path, files: Sequence[Path], option: SourceOption) -> None:
