@@ -5,6 +5,7 @@ classes that the model was trained for.
 """
 
 import copy
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -23,7 +24,16 @@ from wavelet.jobs.metrics import Metrics, classifier_metrics, language_metrics, 
 from wavelet.jobs.pixels import PixelReader, pixels_of
 from wavelet.jobs.pretrained import next_token_loss
 from wavelet.jobs.saved_model import SavedModel
-from wavelet.jobs.tokens import about_cut_texts, chat_samples, collate, encode, padded_inputs, tokenize
+from wavelet.jobs.tokens import (
+    about_cut_texts,
+    about_unknown_tokens,
+    chat_samples,
+    collate,
+    count_tokens,
+    encode,
+    padded_inputs,
+    tokenize,
+)
 from wavelet.jobs.unlabelled import UnlabelledData
 
 
@@ -59,7 +69,7 @@ def labelled_batches(saved: SavedModel, examples: Examples, indexes: Sequence[in
     samples: Any = [usable[index] for index in indexes if index in usable]
     if not samples:
         raise ValueError("No held-out example has an answer within the maximum length: raise --max-length.")
-    _warn_of_cut_texts([len(sample.tokens) for sample in samples], saved)
+    _warn_of_lost_text([len(sample.tokens) for sample in samples], count_tokens(samples), saved.processor)
     samples.sort(key=lambda sample: len(sample.tokens))
     target_dtype = torch.float64 if examples.scores else None  # rounded targets would hide the model's own rounding
     pad_batch = partial(collate, pad=saved.processor.pad_token_id, target_dtype=target_dtype)
@@ -80,23 +90,26 @@ def metrics_of(saved: SavedModel, batches: Iterable[Any]) -> Metrics:
 def predictions(saved: SavedModel, data: UnlabelledData, batch_size: int) -> Iterator[Prediction]:
     """Yield a prediction for each input in order. Only one batch is tokenized or decoded at a time."""
     evaluator, classes = Evaluator(saved.model, _logits), saved.class_names
-    lengths: list[int] = []
+    lengths, counts = list[int](), Counter[int]()
     for start in range(0, len(data.rows), batch_size):
         rows = data.rows[start : start + batch_size]
         inputs = _inputs_of(rows, saved.processor, data)
         if "attention_mask" in inputs:
             lengths += inputs["attention_mask"].sum(1).tolist()
+            counts.update(inputs["input_ids"][inputs["attention_mask"].bool()].tolist())
         logits = evaluator(inputs)
         if not logits.isfinite().all():
             raise ValueError("The model's output is not finite, as after a training that diverged: give another model.")
         scores, indexes = (logits.softmax(-1) if classes else logits).max(-1)
         for row, index, score in zip(rows, indexes.tolist(), scores.tolist(), strict=True):
             yield Prediction(row, classes[index] if classes else None, score)
-    _warn_of_cut_texts(lengths, saved)
+    if lengths:  # Images have none.
+        _warn_of_lost_text(lengths, counts, saved.processor)
 
 
-def _warn_of_cut_texts(lengths: Sequence[int], saved: SavedModel) -> None:
-    if lengths and (sentence := about_cut_texts(lengths, saved.processor)):
+def _warn_of_lost_text(lengths: Sequence[int], counts: Counter[int], tokenizer: Any) -> None:
+    """Warn of cut texts and of unknown tokens, given each text's length and how often each token occurs."""
+    for sentence in filter(None, (about_cut_texts(lengths, tokenizer), about_unknown_tokens(counts, tokenizer))):
         warn(sentence, DataWarning)
 
 

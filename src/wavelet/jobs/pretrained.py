@@ -30,7 +30,16 @@ from wavelet.jobs.reading_record import ReadingRecord
 from wavelet.jobs.settings import FineTuning, TrainingData
 from wavelet.jobs.summary import part_lines
 from wavelet.jobs.target_scale import TargetScale, has_head_beside_backbone, prepare_head, warn_of_large_mean
-from wavelet.jobs.tokens import IGNORED, Sample, about_cut_texts, collate, describe, tokenize
+from wavelet.jobs.tokens import (
+    IGNORED,
+    Sample,
+    about_cut_texts,
+    about_unknown_tokens,
+    collate,
+    count_tokens,
+    describe,
+    tokenize,
+)
 
 _MAX_LENGTH = 512
 _NUM_SAMPLES_TO_FIT_HEAD = 32
@@ -54,6 +63,7 @@ class PretrainedJob(Job):
         tokenized: Lines that describe the data after tokenization or image processing.
         has_answers: Whether the loss covers only answers.
         has_pairs: Whether the model reads pairs of texts.
+        has_unreadable_texts: Whether a large share of the training texts' tokens is unknown to the tokenizer.
         frozen_at_random: The names of the frozen, randomly initialized parameters, which a saved adapter would lack.
         pixel_reader: What turns the images of the loaders into tensors.
         reading: How the data was read. It is saved with the model's order of classes and the decoding in use.
@@ -69,6 +79,7 @@ class PretrainedJob(Job):
     tokenized: Sequence[str] = ()
     has_answers: bool = False
     has_pairs: bool = False
+    has_unreadable_texts: bool = False
     frozen_at_random: Sequence[str] = ()
     pixel_reader: PixelReader | None = None
     reading: ReadingRecord | None = None
@@ -182,6 +193,9 @@ def text_job(
         tokenizer,
         is_length_chosen=settings.max_length is not None,
     )
+    unreadable = about_unknown_tokens(count_tokens(usable.values()), tokenizer)
+    if sentence := unreadable or about_unknown_tokens(count_tokens(validation), tokenizer, "validation texts"):
+        warn(sentence, DataWarning)
     validation.sort(key=lambda sample: len(sample.tokens))
 
     kind = "AutoModelForSequenceClassification" if has_head else "AutoModelForCausalLM"
@@ -226,6 +240,7 @@ def text_job(
         tokenized=tokenized,
         has_answers=bool(examples.chats),
         has_pairs=bool(examples.pairs),
+        has_unreadable_texts=unreadable is not None,
         frozen_at_random=_frozen_among(new_weights, model),
         reading=ReadingRecord.of(data, settings, int(tokenizer.model_max_length)),
         default_rates=DefaultRates(_RATE, _HEAD_RATE, new_weights) if examples.labels and not settings.lora else None,

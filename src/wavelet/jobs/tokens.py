@@ -1,13 +1,15 @@
 """Tokenizes examples for a Hugging Face model, and pads them into batches."""
 
-from collections.abc import Iterator, Mapping, Sequence
-from itertools import groupby
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain, groupby
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
 
+from wavelet._utils.text.terminal import printable
 from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.data.chats import Chat
 from wavelet.jobs.data.examples import Examples
@@ -18,6 +20,7 @@ IGNORED = -100
 
 _CHUNK = 64  # examples at a time: the tokenizer's own records are far larger than the tokens
 _CHARACTERS_PER_TOKEN = 64  # far more than any text averages
+_MAX_UNKNOWN_SHARE = 0.1  # emoji and foreign names stay below this, and texts in another script are far above it
 _Spans = list[tuple[int, int]]
 
 
@@ -63,6 +66,30 @@ def about_cut_texts(lengths: Sequence[int], tokenizer: Any, texts: str = "texts"
     if num_cut := sum(length >= limit for length in lengths):
         return f"{num_cut:,} of {len(lengths):,} {texts} reach {limit} tokens, and any more are cut off (--max-length)."
     return None
+
+
+def count_tokens(samples: Iterable[Sample]) -> Counter[int]:
+    """Return how often each token occurs in the samples."""
+    return Counter(chain.from_iterable(sample.tokens for sample in samples))
+
+
+def about_unknown_tokens(counts: Counter[int], tokenizer: Any, texts: str = "texts") -> str | None:
+    """Return a sentence that gives the share of unknown tokens if it is large. ``counts`` is as from `count_tokens`."""
+    unknown = tokenizer.unk_token_id
+    if unknown in (
+        None,
+        tokenizer.bos_token_id,
+        tokenizer.eos_token_id,
+    ):  # GPT-2 reads all texts, and ends them with it
+        return None
+    num_markers = sum(counts[token] for token in set(tokenizer.all_special_ids) - {unknown})
+    num_tokens = counts.total() - num_markers
+    if counts[unknown] <= _MAX_UNKNOWN_SHARE * num_tokens:
+        return None
+    return printable(
+        f"The tokenizer cannot read the {texts}: {counts[unknown] / num_tokens:.0%} of their tokens are unknown to it "
+        f"({tokenizer.unk_token}). Use a model for their language, or a multilingual one."
+    )
 
 
 def chat_samples(chats: Sequence[Chat], tokenizer: Any) -> dict[int, Sample]:
@@ -140,16 +167,21 @@ def _chat_samples(chats: Sequence[Chat], tokenizer: Any) -> Iterator[Sample | No
     if has_template and (with_system := next((chat for chat in chats if chat[0].role == "system"), None)):
         _check_system_is_written(with_system, tokenizer)
     for start in range(0, len(chats), _CHUNK):
-        rendered = [
-            (_templated if has_template else _joined)(chat, tokenizer) for chat in chats[start : start + _CHUNK]
-        ]
+        chunk = chats[start : start + _CHUNK]
+        texts = [(_templated if has_template else _joined)(chat, tokenizer) for chat in chunk]
         encoded = tokenizer(
-            _shortened([text for text, _ in rendered], tokenizer),
+            _shortened(texts, tokenizer),
             truncation=True,
             add_special_tokens=not has_template,  # a template writes its own
             return_offsets_mapping=True,
         )
-        for tokens, offsets, (_, spans) in zip(encoded["input_ids"], encoded["offset_mapping"], rendered, strict=True):
+        for chat, text, tokens, offsets in zip(
+            chunk, texts, encoded["input_ids"], encoded["offset_mapping"], strict=True
+        ):
+            if has_template:
+                spans = _answer_spans(chat, text, tokenizer, num_kept=max((last for _, last in offsets), default=0))
+            else:
+                spans = [(len(text) - len(chat[-1].content + (tokenizer.eos_token or "")), len(text))]
             labels = [
                 token if any(first < end and begin < last for begin, end in spans) else IGNORED
                 for token, (first, last) in zip(tokens, offsets, strict=True)
@@ -160,15 +192,15 @@ def _chat_samples(chats: Sequence[Chat], tokenizer: Any) -> Iterator[Sample | No
 
 def _check_system_is_written(chat: Chat, tokenizer: Any) -> None:
     other = [chat[0]._replace(content=f"Another {chat[0].content}"), *chat[1:]]
-    if _templated(chat, tokenizer)[0] == _templated(other, tokenizer)[0]:
+    if _templated(chat, tokenizer) == _templated(other, tokenizer):
         raise ValueError(
             f"The chat template of {tokenizer.name_or_path} leaves out system prompts: use another model, or remove "
             "them from the data. If they are in a column, --ignore-column does that."
         )
 
 
-def _joined(chat: Chat, tokenizer: Any) -> tuple[str, _Spans]:
-    """Render a prompt and its answer without a chat template. Return the text and the answer's character span."""
+def _joined(chat: Chat, tokenizer: Any) -> str:
+    """Render a prompt and its answer without a chat template."""
     *prompts, answer = chat
     if [message.role for message in prompts] not in (["user"], ["system", "user"]):
         raise ValueError(
@@ -177,30 +209,36 @@ def _joined(chat: Chat, tokenizer: Any) -> tuple[str, _Spans]:
         )
     prompt = "\n\n".join(message.content for message in prompts)
     prompt += "" if prompt[-1:].isspace() or answer.content[0].isspace() else "\n"
-    text = prompt + answer.content + (tokenizer.eos_token or "")
-    return text, [(len(prompt), len(text))]
+    return prompt + answer.content + str(tokenizer.eos_token or "")
 
 
-def _templated(chat: Chat, tokenizer: Any) -> tuple[str, _Spans]:
-    """Apply the chat template. Return the text and each answer's character span, with its end-of-turn marker."""
+def _templated(chat: Chat, tokenizer: Any, *, asks_for_answer: bool = False) -> str:
+    """Apply the chat template. With ``asks_for_answer``, the text ends where the assistant would begin to write."""
     from jinja2 import TemplateError
 
     messages = [{"role": message.role, "content": message.content} for message in chat]
+    try:
+        return str(tokenizer.apply_chat_template(messages, tokenize=False, add_generation_prompt=asks_for_answer))
+    except TemplateError as error:
+        raise ValueError(
+            f"The chat template refuses the chat that begins {chat[0].content[:60]!r} ({error}): "
+            "change that chat, or use another model."
+        ) from error
 
-    def render(count: int, *, prompts: bool = False) -> str:
-        try:
-            return str(tokenizer.apply_chat_template(messages[:count], tokenize=False, add_generation_prompt=prompts))
-        except TemplateError as error:
-            raise ValueError(
-                f"The chat template refuses the chat that begins {chat[0].content[:60]!r} ({error}): "
-                "change that chat, or use another model."
-            ) from error
 
-    text, spans = render(len(chat)), list[tuple[int, int]]()
+def _answer_spans(chat: Chat, text: str, tokenizer: Any, *, num_kept: int) -> _Spans:
+    """Return the character span of each answer in a chat's `_templated` text, with its end-of-turn marker.
+
+    Each answer takes two more renderings, so the search ends after the ``num_kept`` characters that truncation keeps.
+    """
+    kept, spans = text[:num_kept], list[tuple[int, int]]()
     for index, message in enumerate(chat):
         if not (message.is_answer and index):
             continue
-        before, through = render(index, prompts=True), render(index + 1)
+        before = _templated(chat[:index], tokenizer, asks_for_answer=True)
+        if before.startswith(kept):
+            break
+        through = _templated(chat[: index + 1], tokenizer)
         if through.startswith(before) and text.startswith(through):
             spans.append((len(before), len(through)))
             continue
@@ -213,7 +251,7 @@ def _templated(chat: Chat, tokenizer: Any) -> tuple[str, _Spans]:
                 "end each example with its only answer."
             )
         spans.append((begin, begin + len(content) + 1))  # one more character reaches the token that ends the turn
-    return text, spans
+    return spans
 
 
 def _num_alike(one: str, other: str) -> int:

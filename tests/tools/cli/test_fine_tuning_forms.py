@@ -86,6 +86,25 @@ def test_examples_whose_answer_is_cut_off_are_reported():
         answers_in("chat", max_length=4)
 
 
+@pytest.mark.parametrize("last", ["", "{% if loop.last and m.role == 'assistant' %}so {% endif %}"])
+def test_a_long_chat_is_not_rendered_again_for_answers_that_are_cut_off(last, monkeypatch):
+    Path("chat/chat_template.jinja").write_text(TEMPLATE.replace("{{ m.content }} ", last + "{{ m.content }}"))
+    rendered, render = [], hf.PreTrainedTokenizerBase.apply_chat_template
+
+    def counting(tokenizer, messages, **options):
+        rendered.extend(messages)
+        return render(tokenizer, messages, **options)
+
+    def num_rendered(num_answers):
+        rendered.clear()
+        write([chat(*["why", "yes"] * num_answers)])
+        assert answers_in("chat", max_length=11) == ["- - - - yes [SEP] - - - - yes"]
+        return len(rendered)
+
+    monkeypatch.setattr(hf.PreTrainedTokenizerBase, "apply_chat_template", counting)
+    assert 0 < num_rendered(100) <= 12 * num_rendered(10)
+
+
 def test_a_long_chat_needs_a_template():
     write([chat("why", "yes", "why", "no")])
     with pytest.raises(ValueError, match="no chat template"):

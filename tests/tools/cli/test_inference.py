@@ -11,7 +11,8 @@ import transformers as hf
 from wavelet.jobs import inference
 from wavelet.tools.cli.app import run
 
-from .test_recipe import ROWS, folder, train  # noqa: F401
+from .conftest import tokenizer_of
+from .test_recipe import ROWS, WORDS, folder, train  # noqa: F401
 
 CLASSIFY = "--text {title}{body} --label {tree}"
 TASKS = {
@@ -78,6 +79,44 @@ def test_a_text_classifier_gets_a_rate_for_its_head_and_a_pipeline_with_its_leng
     printed = capsys.readouterr().out
     assert "The learning rate is 5e-05 (0.002 for the new head)." in printed
     assert "truncation=True, max_length=5)" in printed
+
+
+def write_birds(name, text):
+    Path(name).write_text("text,label\n" + f"{text},oak\n{text},elm\n" * 4)
+
+
+@pytest.mark.parametrize(
+    ("command", "texts"),
+    [
+        ("train encoder --data new.csv --plain", "texts"),
+        ("train decoder --data new.csv --text {text} --task lm --plain", "texts"),
+        ("train encoder --data a.csv --validation new.csv --plain", "validation texts"),
+        ("evaluate out --data new.csv", "texts"),
+        ("predict out --data new.csv --batch-size 3", "texts"),
+    ],
+)
+def test_the_commands_give_a_large_share_of_unknown_tokens(command, texts, capsys):
+    train("encoder --data a.csv --plain --steps 1 --output out")
+    for text, is_large in (("owl wren jay oak", True), ("owl" + " oak" * 10, False)):
+        write_birds("new.csv", text)
+        capsys.readouterr()
+        assert run(command.split()) == 0
+        said = " ".join(capsys.readouterr().err.split())
+        assert (f"cannot read the {texts}: 75% of their tokens" in said, "[UNK]" in said) == (is_large, is_large)
+
+
+def test_train_advises_no_more_epochs_for_texts_of_unknown_tokens(capsys):
+    write_birds("new.csv", "owl")
+    train("encoder --data new.csv --validation new.csv --plain")
+    printed = capsys.readouterr()
+    assert "Train a model whose tokenizer can read the texts." in printed.err
+    assert "epochs" not in printed.out + printed.err
+
+
+def test_an_end_of_text_that_is_also_the_unknown_token_does_not_count(capsys):
+    tokenizer_of(WORDS, eos_token="[UNK]").save_pretrained("decoder")
+    train("decoder --data a.csv --text {text} --task lm --plain --steps 1")
+    assert "unknown" not in capsys.readouterr().err
 
 
 def test_a_late_failure_leaves_the_earlier_output(monkeypatch, capsys):

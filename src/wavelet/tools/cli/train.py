@@ -304,7 +304,8 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
         if page or traced:
             assert isinstance(loop, WavesLoop)  # --plain excludes --report and --trace
             train_results.draw(loaded, loop.engine, outcome, page, traced, compares=not brief_report)
-    if is_pretrained(job) and not (steps or epochs or outcome.has_collapsed):
+    could_learn_more = not (outcome.has_collapsed or train_results.has_unreadable_texts(loaded))
+    if is_pretrained(job) and could_learn_more and not (steps or epochs):
         needs_force = any((output, target, page, traced, save))  # another run would overwrite their files
         num_steps, accuracy = training.num_steps(loaded, steps, epochs), outcome.fields["validation_accuracy"]
         train_results.advise_more_epochs(num_steps, accumulate, accuracy, needs_force=needs_force)

@@ -31,6 +31,7 @@ _TOO_SHORT = "the run recorded too little for a report or a trace: give more --s
 _HOW_TO_LEARN_MORE = (
     "If its training loss was still falling, train it for more --epochs. Otherwise train it with a lower --lr."
 )
+_ANOTHER_MODEL = "Train a model whose tokenizer can read the texts."
 _BRIEFLY = "--brief-report leaves that out."
 _STEPS_OF_A_REPORT = (100, 400)
 """The range of a report's cost on MiniLM, in steady training steps.
@@ -156,7 +157,13 @@ def show_result(job: Job, loop: Loop, options: dict[str, Any], outcome: Training
     if outcome.metrics and outcome.metrics.matrix:
         show_class_errors(outcome.metrics.matrix, _NUM_ERRORS_SHOWN)
     if outcome.metrics and (shortfall := outcome.metrics.shortfall()):
-        warn(printable(f"{shortfall}. {_HOW_TO_LEARN_MORE}"), TrainingWarning)
+        advice = _ANOTHER_MODEL if has_unreadable_texts(job) else _HOW_TO_LEARN_MORE
+        warn(printable(f"{shortfall}. {advice}"), TrainingWarning)
+
+
+def has_unreadable_texts(job: Job) -> bool:
+    """Whether the job's tokenizer cannot read its texts, so that more training would not help."""
+    return isinstance(job, PretrainedJob) and job.has_unreadable_texts
 
 
 def _add_validation(table: Table, fields: dict[str, Any]) -> None:
