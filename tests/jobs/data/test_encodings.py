@@ -47,6 +47,8 @@ def test_the_option_garbles_no_file_in_utf_8_or_with_a_mark(read, encoding, actu
         ("a\nb\n".encode("utf-8-sig") + b"\xe9t\xe9", "", "line 3 is not UTF-8"),
         ("a\nb".encode("utf-32"), "", "line 1 has a NUL"),
         (b"a\r\x81\x20", "--encoding shift_jis", "line 2 is not SHIFT_JIS"),
+        (b"a\n\xe9\x81", "--encoding windows-1252", "line 2 is not WINDOWS-1252"),
+        (b"a\n\xe9\x98", "--encoding windows-1251", "line 2 is not WINDOWS-1251"),
         *((b"a", f"--encoding {name}", f"--encoding {name} cannot be read") for name in ("no", "hex", "iso-2022-jp")),
     ],
 )
