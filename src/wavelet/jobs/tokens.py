@@ -168,7 +168,7 @@ def _chat_samples(chats: Sequence[Chat], tokenizer: Any) -> Iterator[Sample | No
         _check_system_is_written(with_system, tokenizer)
     for start in range(0, len(chats), _CHUNK):
         chunk = chats[start : start + _CHUNK]
-        texts = [(_templated if has_template else _joined)(chat, tokenizer) for chat in chunk]
+        texts = [_templated(chat, tokenizer) if has_template else _joined(chat, tokenizer) for chat in chunk]
         encoded = tokenizer(
             _shortened(texts, tokenizer),
             truncation=True,

@@ -123,7 +123,7 @@ def _chat_offers(chats: _Fields, answers: Sequence[str]) -> Iterator[tuple[str, 
 
     ``answers`` lists the fields of plain text whose names mark them as answers.
     """
-    whole, prompts, replies = [], [], []
+    whole, prompts, replies = list[str](), list[str](), list[str]()
     for path, values in chats.items():
         turns = [are_replies(value) for value in values if has_roles(value)]
         if any(any(is_reply[1:]) for is_reply in turns):
