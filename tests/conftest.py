@@ -149,6 +149,14 @@ def no_thread_left():
 
 
 @pytest.fixture
+def hooks_in_waves(monkeypatch):
+    """A test's own hooks and functions only observe, wait or raise, and must do so in a wave's thread."""
+    staggering = "wavelet.engine.asynchronous.staggering"
+    monkeypatch.setattr(f"{staggering}.is_wavelets", lambda hook: "checkpoint" not in repr(hook))
+    monkeypatch.setattr(f"{staggering}.runs_unknown_code", lambda kind: kind.__name__ == "CheckpointFunctionBackward")
+
+
+@pytest.fixture
 def asynchronous_rule(monkeypatch):
     """For tests of the asynchronous runtime: an engine that is given no rule has ``update="predicted"``."""
     monkeypatch.setitem(Wavelet.__init__.__kwdefaults__, "update", "predicted")

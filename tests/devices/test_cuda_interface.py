@@ -17,7 +17,7 @@ from wavelet.waves.turns import Turns
 
 from . import cuda_stand_in
 
-pytestmark = pytest.mark.usefixtures("asynchronous_rule")
+pytestmark = pytest.mark.usefixtures("asynchronous_rule", "hooks_in_waves")
 
 
 def momentum(parameters):

@@ -150,7 +150,7 @@ class Snapshot:
         must stay with what it describes. Then only the numbers that have grown by one are returned.
         """
         has_set_up = self._has_grown()
-        changes: dict[Slot, tuple[Any, Any]] = {}
+        changes: dict[Slot, tuple[Any, bool]] = {}
         for index, ((_, module), attributes) in enumerate(zip(self._modules, self._attributes, strict=True)):
             for name, value in vars(module).items():
                 earlier = attributes.get(name, ABSENT)
@@ -159,12 +159,9 @@ class Snapshot:
                 if not is_simple(value):
                     has_set_up = True
                 elif not (is_simple(earlier) and value == earlier):
-                    changes[index, name] = earlier, value
-        return {
-            slot: earlier
-            for slot, (earlier, value) in changes.items()
-            if not has_set_up or _has_counted(earlier, value)
-        }
+                    start = getattr(type(module), name, None) if earlier is ABSENT else earlier
+                    changes[index, name] = earlier, _has_counted(start, value)
+        return {slot: earlier for slot, (earlier, has_counted) in changes.items() if has_counted or not has_set_up}
 
     def contents(self) -> dict[Slot, Any]:
         """Return the captured attributes, with an entry for each item of a container and the size of each hook table.

@@ -13,7 +13,7 @@ from wavelet.waves.memory.search import best_interlock
 
 from .ledger import Block, Ledger
 
-pytestmark = pytest.mark.usefixtures("asynchronous_rule")
+pytestmark = pytest.mark.usefixtures("asynchronous_rule", "hooks_in_waves")
 
 KIB = 1024
 RULES = ["predicted", "synchronous", "neighbour", "delayed"]

@@ -124,7 +124,7 @@ def test_compiled_code_of_several_waves_runs_without_the_interpreters_lock(waves
     monkeypatch.setattr(torch, "compile", lambda function, options=None: asked.append(options) or function)
     model = small()
     wavelet.Wavelet(model, momentum(model.parameters()), loss, waves=waves, compile=True).close()
-    assert asked == [options] * waves
+    assert asked == [options]
 
 
 def test_compiling_leaves_the_users_model_as_it_was(monkeypatch):
@@ -196,14 +196,16 @@ class Lone(torch.autograd.Function):
         return gradient, None, None, None
 
 
+@pytest.mark.usefixtures("hooks_in_waves")
 def test_the_first_backward_of_each_wave_runs_alone():
     """Whatever rounds a flush has cut short: what is set up lazily is set up alone."""
     seen, started, met = set(), [], []
 
     def watched(model, batch):
         started.append(1)
-        lone = id(model) not in seen
-        seen.add(id(model))
+        weight = next(model.parameters())
+        lone = id(weight) not in seen
+        seen.add(id(weight))
         return Lone.apply(loss(model, batch), lone, started, met)
 
     model = own()
@@ -217,6 +219,7 @@ def test_the_first_backward_of_each_wave_runs_alone():
     assert met == [0, 0, 0]
 
 
+@pytest.mark.usefixtures("hooks_in_waves")
 def test_the_backward_of_a_forward_that_compiled_runs_alone():
     """The compiler is not thread-safe (#118260), some backwards compile too, and new sizes come late in an epoch."""
     compiled, started, met = [], [], []

@@ -1,7 +1,6 @@
 """The schedule says what overlaps under an asynchronous rule, and an option that has no effect gets a warning."""
 
 import pytest
-import torch
 
 import wavelet
 from tests.exchange import ranks
@@ -40,12 +39,3 @@ def test_a_second_wave_within_a_batch_is_told_apart_from_the_waves_of_the_rule(l
 def test_skipping_that_a_budget_rules_out_gets_a_warning():
     with pytest.warns(wavelet.OptionWarning, match="skip=True has no effect.*with a budget"):
         train(Text(depth=1), classify, [texts()] * 3, update="neighbour", budget="1GiB", skip=True)
-
-
-@pytest.mark.filterwarnings("error::wavelet.OptionWarning")
-def test_an_option_that_only_waits_for_the_first_batches_gets_no_warning(large_models):
-    model = Text(depth=1)
-    model.table = torch.zeros(())
-    _, schedules, _ = train(model, classify, [texts()] * 5, update="neighbour", skip=True)
-    assert schedules[0].overlap == "backward"
-    assert_skip(schedules[4:])

@@ -16,7 +16,7 @@ from tests.support.pairs import pairwise
 from .user_changes import RULES, EngineTrainer, adam, each_rule, each_rule_in_2_and_3_waves, momentum, small
 
 pytestmark = [
-    pytest.mark.usefixtures("asynchronous_rule"),
+    pytest.mark.usefixtures("asynchronous_rule", "hooks_in_waves"),
     pytest.mark.filterwarnings("ignore:.* are in no group of the optimizer:UserWarning"),
 ]
 

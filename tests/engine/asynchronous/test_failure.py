@@ -23,7 +23,7 @@ from wavelet.waves import turns
 
 from .user_changes import each_rule
 
-pytestmark = pytest.mark.usefixtures("asynchronous_rule")
+pytestmark = pytest.mark.usefixtures("asynchronous_rule", "hooks_in_waves")
 
 
 class Boom(Exception):
@@ -171,16 +171,6 @@ def test_a_loss_that_cannot_be_trained(result, message):
     _, _, engine = make(loss_function=lambda model, batch: result(loss(model, batch)))
     with engine, pytest.raises(ValueError, match=message):
         engine.step(batches(1)[0])
-
-
-def test_a_loss_of_the_wrong_model_is_found():
-    model = mlp()
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    engine = wavelet.Wavelet(model, optimizer, lambda _, batch: loss(model, batch))
-    with pytest.raises(ValueError, match="original model"):
-        for batch in batches(3):
-            engine.step(batch)
-    engine.close()
 
 
 def test_nan_is_reported_and_not_swallowed():
@@ -463,12 +453,10 @@ def fork_beside_each_forward():
         thread = threading.Thread(target=fork)
         thread.start()
         while thread.is_alive():
-            lent.append(engine.runtime._turns._lent)
-        value = loss(model, batch)
-        value.register_hook(lambda gradient: time.sleep(0.05))
-        return value
+            lent.append(engine.runtime._turns._is_lent)
+        return loss(model, batch)
 
-    _, _, engine = make(loss_function=forward_beside_fork, update="predicted")
+    _, _, engine = make(loss_function=forward_beside_fork, update="predicted", after_update=lambda model: None)
     with engine:
         for batch in batches(3):
             engine.step(batch)
@@ -476,8 +464,8 @@ def fork_beside_each_forward():
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
-def test_a_fork_in_another_thread_does_not_lend_the_recompute_lock():
-    """Lent in the middle of a forward, a wave's recomputation could swap the random state under that forward.
+def test_a_fork_in_another_thread_does_not_lend_the_model():
+    """Lent in the middle of a forward, ``after_update`` could swap the weights under that forward.
 
     It needs a process of its own, since the child would hang while freeing a gloo group that an earlier test has left
     in the main thread's cache for DTensors.

@@ -197,23 +197,6 @@ def test_a_trained_tensor_outside_the_model_is_still_refused():
         train(Text(depth=1), lambda model, batch: classify(model, batch) * scale, [texts()], update="neighbour")
 
 
-@pytest.mark.parametrize("reads", [False, True])
-def test_a_tensor_attribute_is_refused_only_if_it_carries_state(reads):
-    def loss(model, batch):
-        value = classify(model, batch)
-        model.last = value.detach() + (model.last if reads else 0)
-        return value
-
-    model = Text(depth=1)
-    model.last = torch.zeros(())
-    run = partial(train, model, loss, map(texts, range(6)), update="neighbour")
-    if reads:
-        with pytest.raises(ValueError, match="the forward changes 'last'"):
-            run()
-    else:
-        assert_skip(run()[1][4:])
-
-
 @pytest.mark.parametrize(("options", "is_fused"), [({}, True), ({"fused": False}, None), ({"microbatches": 1}, None)])
 def test_a_large_model_gets_the_fused_step(monkeypatch, options, is_fused):
     monkeypatch.setattr("wavelet.engine.asynchronous.rules.rule._MIN_FUSED_ELEMENTS", 0)
@@ -368,3 +351,14 @@ def test_a_killed_rank_ends_the_job(tmp_path):
     with ranks.started(train_until_killed, 2, tmp_path) as (_, processes):
         printed = processes[0].communicate()[0]
     assert "rank 1" in (tmp_path / "error").read_text(), printed
+
+
+def test_a_tensor_attribute_carries_state_from_batch_to_batch():
+    def loss(model, batch):
+        model.count = model.count + 1
+        return classify(model, batch)
+
+    model = Text(depth=1)
+    model.count = torch.zeros(())
+    assert_skip(train(model, loss, map(texts, range(6)), update="neighbour")[1])
+    assert model.count == 6

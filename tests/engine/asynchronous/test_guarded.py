@@ -301,6 +301,6 @@ def test_a_hook_that_uses_the_original_model_gets_a_clear_error(waves):
     optimizer, average = adam(model.parameters()), AveragedModel(model)
     optimizer.register_step_post_hook(lambda *_: average.update_parameters(model))
     engine = wavelet.Wavelet(model, optimizer, loss, waves=waves)
-    with pytest.raises(ValueError, match=r"such as an average, belongs after the step"):
+    with pytest.raises(ValueError, match=r"move its work into after_update"):
         for batch in batches(3):
             engine.step(batch)

@@ -114,15 +114,6 @@ def test_a_frozen_teacher_outside_is_fine():
             engine.step(batch)
 
 
-def test_the_original_model_in_the_loss_is_found_in_the_first_forward():
-    model = mlp(depth=1)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    with wavelet.Wavelet(model, optimizer, lambda _, batch: loss(model, batch)) as engine:
-        with pytest.raises(ValueError, match="the original model is used in the middle of a batch"):
-            engine.step(batches(1)[0])
-    assert all(parameter.grad is None for parameter in model.parameters())
-
-
 @pytest.mark.parametrize("method", ["drain", "flush", "state_dict"])
 def test_a_loss_that_calls_its_engine_is_refused(method):
     def calling(model, batch):

@@ -2,6 +2,7 @@
 
 import copy
 import gc
+import operator
 import pickle
 import threading
 import weakref
@@ -201,3 +202,33 @@ def test_the_waves_weights_are_freed_with_the_engine():
     gc.collect()
     assert [weight() for weight in weights] == [None, None]
     assert copy.deepcopy(model)(torch.ones(1, 8)).shape == (1, 4)
+
+
+def test_a_hook_that_draws_gives_the_serial_result():
+    def noisy(model, batch):
+        value = loss(model, batch)
+        value.register_hook(lambda gradient: gradient * torch.rand(()))
+        return value
+
+    compare(small, "neighbour", loss_function=noisy)
+
+
+@pytest.mark.parametrize("options", [{}, {"budget": "1x"}], ids=["free", "at a gate"])
+@pytest.mark.filterwarnings("ignore::wavelet.BudgetWarning")
+def test_after_update_gets_the_model_with_the_new_weights_and_never_during_a_forward(options):
+    def clamp(given):
+        assert given is model
+        for weight in given.parameters():
+            weight.clamp_(-0.1, 0.1)
+
+    def checked(given, batch):
+        weights = list(given.parameters())
+        value = loss(given, batch)
+        assert all(map(operator.is_, weights, given.parameters(), strict=True))
+        largest.append(max(weight.abs().max().item() for weight in weights))
+        return value
+
+    model, largest = mlp(norm=False), []
+    trained(model, checked, after_update=clamp, resync=None, **options)
+    assert largest[1] > 0.11
+    assert largest[2:] == pytest.approx([0.1] * 8)

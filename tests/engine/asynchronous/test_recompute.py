@@ -92,6 +92,7 @@ def test_checkpoints_inside_autocast(rule, reentrant, waves):
 @pairwise(rule=("predicted", "neighbour", "delayed"), reentrant=(True, False), waves=(2, 3))
 def test_statistics_count_once(rule, reentrant, waves):
     """Plain PyTorch updates BatchNorm's statistics again in the recomputation; here they are as without checkpoints."""
+    torch.set_num_threads(1)  # such a backward gets all threads, whose number decides how BatchNorm rounds
     model = mlp(depth=2, checkpointing="reentrant" if reentrant else "plain")
     serial = compare(model, rule, waves=waves, plain=mlp(depth=2))
     assert_same(list(model.buffers()), list(serial.model.buffers()))

@@ -25,11 +25,9 @@ class Counter(nn.Module):
         self.count += increment
 
 
-def test_in_the_users_own_loop_the_tensors_of_every_module_are_watched_first():
+def test_a_model_with_a_tensor_attribute_skips_from_its_first_batch():
     model, batches = Text(depth=1), list(map(texts, range(NUM_STEPS)))
     model.layers[0].table = torch.ones(2)
     found, schedules, _ = train(model, classify, batches, update="neighbour")
-    assert all("'layers.0.table' carries state" in schedule.reason for schedule in schedules[:4])
-    assert [schedule.overlap for schedule in schedules[:4]] == ["backward"] * 4
-    assert_skip(schedules[4:])
+    assert_skip(schedules)
     assert_same_updates(model, found, serial(model, classify, [batches], "neighbour"))

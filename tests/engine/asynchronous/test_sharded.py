@@ -67,6 +67,7 @@ def equals_one_rank_with_all_samples(rank, size):
 
 
 def equals_ranks_that_hold_it_whole(rank, size):
+    torch.set_num_threads(1)  # a sharded backward gets all threads, and a staggered one its share
     for update in ("neighbour", "delayed"):
         model, other = sharded(), whole()
         with engine_of(model, adamw(model), update=update) as engine:

@@ -22,7 +22,7 @@ from tests.support.models import assert_same, batches, loss, trained_weights
 from tests.support.processes import completed
 from wavelet.waves.turns import NoProgressError, Turns
 
-pytestmark = pytest.mark.usefixtures("asynchronous_rule")
+pytestmark = pytest.mark.usefixtures("asynchronous_rule", "hooks_in_waves")
 
 
 def test_20528_an_outer_no_grad_is_obeyed():

@@ -329,12 +329,13 @@ def test_an_optimizer_state_that_is_cleared_after_a_drain(rule):
     compare(rule, 2, act, make_optimizer=adam)
 
 
-def test_a_tensor_put_where_a_number_was_is_no_error():
+def test_a_tensor_put_where_a_number_was_is_used():
     model = Annealed()
     with wavelet.Wavelet(model, momentum(model.parameters()), loss) as engine:
         for batch in batches(4):
-            model.temperature = torch.ones(2)
             engine.step(batch)
+        model.temperature = torch.full((4,), torch.inf)
+        assert engine.step(batch).loss == pytest.approx(torch.tensor(4).log().item())
 
 
 @pytest.mark.parametrize("write", ["in place", "another tensor"])

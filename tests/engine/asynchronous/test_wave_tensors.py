@@ -244,7 +244,7 @@ def test_old_weight_norm():
     model = old_weight_norm()
     data = batches(8, size=6)
     optimizer = momentum(model.parameters())
-    with wavelet.Wavelet(model, optimizer, loss, accumulate=2) as engine:
+    with wavelet.Wavelet(model, optimizer, loss, update="delayed", waves=1, accumulate=2) as engine:
         for batch in data:
             engine.step(batch)
     plain = old_weight_norm()

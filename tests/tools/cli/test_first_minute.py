@@ -34,7 +34,7 @@ def without_torch(folder, *lines):
 def test_help_and_the_version_need_no_torch(tmp_path):
     commands = [command.callback.__name__ for command in app.registered_commands]
     printed, codes = without_torch(tmp_path, "--version", "--help", *(f"{name} --help" for name in commands))
-    assert (printed[0], codes) == (library.__version__, [0] * 13)
+    assert (printed[0], codes) == (library.__version__, [0] * 14)
     assert "<bool>" not in "".join(printed)
 
 

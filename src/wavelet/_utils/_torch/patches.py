@@ -41,27 +41,35 @@ class Patch:
     @contextmanager
     def applied(self) -> Iterator[None]:
         """Surround code that needs the patch. If installing it raises, torch is left as it was."""
+        self._begin_use()
+        try:
+            yield
+        finally:
+            self._end_use()
+
+    def apply_during_life_of(self, owner: object) -> Callable[[], None]:
+        """Keep the patch installed until an object is freed, or until the returned function is called.
+
+        It stays at exit, when the code that would remove it may be gone already.
+        """
+        self._begin_use()
+        end = weakref.finalize(owner, self._end_use)
+        end.atexit = False
+        return end
+
+    def _begin_use(self) -> None:
         with self._lock:
             if not self._num_users:
                 with ExitStack() as stack:
                     self._install(stack)
                     self._undo = stack.pop_all()
             self._num_users += 1
-        try:
-            yield
-        finally:
-            with self._lock:
-                self._num_users -= 1
-                if not self._num_users:
-                    self._undo.close()
 
-    def apply_during_life_of(self, owner: object) -> Callable[[], None]:
-        """Keep the patch installed until an object is freed, or until the returned function is called."""
-        lease = ExitStack()
-        lease.enter_context(self.applied())
-        end = weakref.finalize(owner, lease.close)
-        end.atexit = False
-        return end
+    def _end_use(self) -> None:
+        with self._lock:
+            self._num_users -= 1
+            if not self._num_users:
+                self._undo.close()
 
 
 class NoticingPatch(Patch):

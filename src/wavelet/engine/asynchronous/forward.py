@@ -119,7 +119,8 @@ class Forward:
         self._exchange = exchange
         self._num_waves = device.num_waves
         self._staggering = Staggering(user_state.model, device.num_waves)
-        self._attributes = AssignedAttributes(list(user_state.model.modules()))
+        self._modules = list(user_state.model.modules())
+        self._attributes = AssignedAttributes(self._modules)
         self.is_running = False
         self._start_attributes: dict[Slot, Any] = {}
         self._counts: Counts | None = None
@@ -129,6 +130,7 @@ class Forward:
     def begin_batch(self, number: int, num_parts: int, *, alone: bool) -> None:
         """Prepare for the forwards of one batch's parts. ``alone`` means that it is the first batch of its update."""
         self._start_attributes = self._attributes.values()
+        self._start_modes = [module.training for module in self._modules] if num_parts > 1 else []
         self._number = number
         self._weights = PartWeights(num_parts, is_alone=alone)
         self._is_divided = self._weights.is_divided
@@ -289,13 +291,15 @@ class Forward:
         return _Evaluated(loss, weight, outputs, targets, loss, is_computed=False)
 
     def _load_state(self, wave: Wave) -> list[Tensor | None]:
-        """Give the model the buffers and counters that this part starts from, and return the buffers."""
+        """Give the model the buffers, counters and modes that this part starts from, and return the buffers."""
         self._exchange.before_forward(wave.index)
         buffers = wave.tensors.buffers
         buffers.load(self.buffers)
         if self._is_divided:
             self._load_start_buffers(buffers)
-        write(self._start_attributes, wave.tensors.modules)
+        write(self._start_attributes, self._modules)
+        for module, mode in zip(self._modules, self._start_modes, strict=False):
+            vars(module)["training"] = mode  # which the loss of an earlier part may have changed
         return buffers.values()
 
     def _load_start_buffers(self, buffers: BufferSlots) -> None:

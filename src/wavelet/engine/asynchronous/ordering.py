@@ -48,15 +48,19 @@ class OrderedTurns(Turns):
 
     def wait(self, ready: Callable[[], bool], describe: Callable[[], str] = str) -> None:
         """Wait as `Turns.wait` does. The caller's thread lends the model meanwhile."""
+
+        def is_over() -> bool:
+            return ready() or self.failure is not None
+
         with self._lock:
-            if self.caller != threading.get_ident() or ready():
-                super().wait(ready, describe)
+            if self.caller != threading.get_ident() or is_over():
+                self._wait_while_moving(is_over, describe)
                 return
-            self._is_lent = True
-            if self._is_wanted:
-                self._changed.notify_all()
             try:
-                super().wait(ready, describe)
+                self._is_lent = True
+                if self._is_wanted:
+                    self._changed.notify_all()
+                self._wait_while_moving(is_over, describe)
             finally:
                 self._is_lent = False
                 self._wait_while_moving(lambda: not self._is_borrowed, lambda: "after_update has not returned")

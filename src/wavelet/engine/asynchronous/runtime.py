@@ -148,7 +148,7 @@ class AsynchronousRuntime(Runtime):
             task = self._task(loss, share, hyper_parameters, updates, result.held, watch.watcher)
             del loss
             alone = result.alone or wave.sets_up(updates=updates) or (updates and not self.exchange.overlaps)
-            if result.obstacle and task.loss is not None and not watch.here:
+            if result.obstacle and task.loss is not None:
                 self._lifecycle.wait(lambda: not self._waves.in_backward)
                 wave.run_backward(task)
                 self._lifecycle.check()
