@@ -2,6 +2,7 @@
 
 import os
 from contextlib import nullcontext
+from functools import partial
 from itertools import chain
 
 import pytest
@@ -140,11 +141,6 @@ def test_what_is_wrong_in_a_loop_is_told():
         model(x).sum().backward()
         optimizer.step()
     with (
-        pytest.raises(ValueError, match="belongs into its forward"),
-        Waves(accelerator, model, optimizer, update="predicted"),
-    ):
-        accelerator.backward(model(x).sum() + model[0].weight.abs().sum())
-    with (
         pytest.raises(ValueError, match=r"no optimizer\.step\(\) has followed"),
         Waves(accelerator, model, optimizer, update="predicted"),
     ):
@@ -250,3 +246,17 @@ def test_other_backends_run_unmodified_or_are_refused(kind):
         assert "backward" not in vars(accelerator)
     with pytest.raises(ValueError, match=kind):
         Waves(accelerator, model, optimizer, **PREDICTED)
+
+
+def test_under_an_asynchronous_rule_the_loop_may_add_a_penalty_on_weights():
+    def trained(waves):
+        torch.manual_seed(0)
+        accelerator, model, optimizer, loader, _ = prepared(1)
+        with waves(accelerator, model, optimizer):
+            for x, y in loader:
+                accelerator.backward(nn.functional.cross_entropy(model(x), y) + model[0].weight.square().sum())
+                optimizer.step()
+                optimizer.zero_grad()
+        return list(model.parameters())
+
+    torch.testing.assert_close(trained(partial(Waves, update="delayed", waves=1)), trained(lambda *_: nullcontext()))

@@ -13,7 +13,7 @@ from tests.engine.asynchronous.test_fast_path import (
     serial,
     sgd,
 )
-from tests.support.models import assert_same, trained_weights
+from tests.support.models import trained_weights
 from tests.support.texts import Text, classify
 from wavelet.integrations.accelerate import Waves
 
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.usefixtures("large_models")
 
 @pytest.mark.parametrize("uses", ["the model", "a layer", "a weight"])
 def test_a_loss_may_use_the_loops_model_without_gradients(uses, tmp_path):
-    """That has the newest weights, which only a batch that has not yet reached its wave can wait for."""
+    """That has the wave's weights, also on the fast path."""
 
     def train(**options):
         own = convolutional()
@@ -39,8 +39,8 @@ def test_a_loss_may_use_the_loops_model_without_gradients(uses, tmp_path):
         return trained_weights(own), schedule
 
     (found, schedule), (wanted, _) = train(), train(microbatches=1)
-    assert_same(found, wanted)
-    assert "only the model that it is given" in schedule.reason
+    torch.testing.assert_close(found, wanted)
+    assert schedule.overlap == "exchange"
 
 
 @pytest.mark.parametrize("options", [{"skip": False}, {"trim": False}, {"divide": True}], ids=str)

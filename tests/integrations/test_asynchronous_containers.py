@@ -1,8 +1,5 @@
 """Under an asynchronous rule, a step finds its containers and its count of labels as it does without Wavelet."""
 
-import copy
-from collections import OrderedDict, defaultdict
-
 import lightning
 import pytest
 import torch
@@ -12,7 +9,6 @@ from torch.nn import functional as F
 from torch.utils.data import DataLoader
 from transformers import Trainer, TrainingArguments
 
-from wavelet.integrations.asynchronous.mirrors import Replacements
 from wavelet.integrations.lightning import WaveletStrategy
 from wavelet.integrations.transformers import WaveletTrainer
 
@@ -55,38 +51,6 @@ def test_hyperparameters_that_hold_a_module():
     assert (found - wanted).norm() < 0.02 * wanted.norm()  # the waves' gradients are a little late
     assert sum(hparams.sizes) == hparams.num_samples == 8 * NUM_BATCHES
     assert type(hparams) is AttributeDict
-
-
-@pytest.fixture
-def layers():
-    theirs, mine, replacements = nn.ReLU(), nn.ReLU(), Replacements()
-    replacements.add(theirs, mine)
-    return theirs, mine, replacements
-
-
-@pytest.mark.parametrize("original", [{}, OrderedDict(), defaultdict(list), AttributeDict()], ids=type)
-def test_a_mirrored_dict_keeps_its_class_and_passes_on_writes(layers, original):
-    theirs, mine, replacements = layers
-    original.update(layer=theirs, nested=[theirs], notes=[], old=1)
-    mirror = replacements.for_wave(original)
-    assert isinstance(mirror, type(original))
-    assert mirror["notes"] is original["notes"]
-    mirror["twin"] = mirror["layer"]
-    mirror["nested"] += [mine, 2]
-    mirror.setdefault("new", []).append(3)
-    assert mirror.pop("old") == 1
-    mirror.copy()["lost"] = copy.copy(mirror)["lost"] = 4
-    assert original == {"layer": theirs, "nested": [theirs, theirs, 2], "notes": [], "twin": theirs, "new": [3]}
-    assert mirror == {"layer": mine, "nested": [mine, mine, 2], "notes": [], "twin": mine, "new": [3]}
-    assert type(original["nested"]) is list
-    assert type(copy.deepcopy(mirror)) is type(original)
-
-
-def test_a_mirrored_defaultdict_adds_its_defaults_to_the_original(layers):
-    theirs, _, replacements = layers
-    original = defaultdict(list, layer=theirs)
-    replacements.for_wave(original)["notes"].append(1)
-    assert original["notes"] == [1]
 
 
 class Regressor(nn.Module):

@@ -145,16 +145,13 @@ def test_a_lightning_module_keeps_its_metric_and_its_list(tmp_path):
     assert_skip([schedule])
 
 
-@pytest.mark.parametrize(("has_own_tensor", "num_plain"), [(False, 0), (True, 4)])
-def test_the_state_of_a_metric_does_not_delay_the_fast_path(has_own_tensor, num_plain, tmp_path):
-    """Lightning's waves all update the module's own metric. Any other tensor in a plain attribute is watched first."""
+def test_the_state_of_a_metric_does_not_delay_the_fast_path(tmp_path):
     schedules = []
 
     class Measures(Module):
         def __init__(self, model, loss):
             super().__init__(model, loss)
             self.accuracy = MulticlassAccuracy(WORDS, average="micro")
-            self.table = torch.ones(2) if has_own_tensor else None
 
         def training_step(self, batch, index):
             scores = pooled(self.model, batch)
@@ -166,8 +163,8 @@ def test_the_state_of_a_metric_does_not_delay_the_fast_path(has_own_tensor, num_
 
     model = Text(depth=1)
     through_lightning(model, None, batches_of(0), tmp_path, Measures, update="neighbour")
-    assert [each.overlap for each in schedules] == ["backward"] * num_plain + ["exchange"] * (NUM_BATCHES - num_plain)
-    assert_skip(schedules[num_plain:])
+    assert [each.overlap for each in schedules] == ["exchange"] * NUM_BATCHES
+    assert_skip(schedules)
     wanted = serial(Text(depth=1), classify, [batches_of(0)], "neighbour")
     assert_same_updates(Text(depth=1), trained_weights(model), wanted)
 

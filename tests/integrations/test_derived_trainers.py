@@ -180,19 +180,6 @@ def test_grpo_logs_its_metrics_although_a_microbatch_has_only_truncated_completi
     assert any(schedule.microbatches > 1 for schedule in schedules)
 
 
-@pytest.mark.parametrize("options", [{"update": "neighbour"}, {**PREDICTED, "waves": 1}], ids=["two waves", "one"])
-@pytest.mark.parametrize("name", ["SentenceTransformer", "CrossEncoder"])
-def test_an_asynchronous_rule_refuses_sentence_transformers_by_name(tmp_path, name, options):
-    transformers.BertForSequenceClassification(transformers.BertConfig(**SIZES, num_labels=1)).save_pretrained(tmp_path)
-    tokenizer().save_pretrained(tmp_path)
-    model = getattr(sentence_transformers, name)(str(tmp_path), device="cpu", local_files_only=True)
-    arguments = getattr(sentence_transformers, f"{name}TrainingArguments")(str(tmp_path), **ARGUMENTS)
-    data = rows(16, "one", "other", label=[0.0, 1.0] * 8)
-    trainer = getattr(sentence_transformers, f"{name}Trainer")(model=model, args=arguments, train_dataset=data)
-    with patch_trainers(**options), pytest.raises(ValueError, match="does not support the trainers of sentence-"):
-        trainer.train()
-
-
 @pytest.mark.parametrize(
     ("loss", "splits"),
     [
@@ -264,3 +251,27 @@ def test_a_cross_encoder_skips_the_padding_that_its_loss_makes(tmp_path):
 
     schedules = assert_trains_alike(sentence_transformers.CrossEncoderTrainer, make, {"microbatches": 2})
     assert all(each.trimmed and each.computed < 1 for each in schedules)
+
+
+ONE_WAVE = {"update": "delayed", "waves": 1}
+"""The waves' driver, with the plain loop's update."""
+
+
+@pytest.mark.parametrize("name", ["SentenceTransformer", "CrossEncoder"])
+def test_an_asynchronous_rule_takes_a_loss_that_holds_the_model(tmp_path, name):
+    config = transformers.BertConfig(**SIZES, num_labels=1, hidden_dropout_prob=0.0, attention_probs_dropout_prob=0.0)
+    transformers.BertForSequenceClassification(config).save_pretrained(tmp_path)
+    tokenizer().save_pretrained(tmp_path)
+
+    def make(kind):
+        model = getattr(sentence_transformers, name)(str(tmp_path), device="cpu", local_files_only=True)
+        arguments = getattr(sentence_transformers, f"{name}TrainingArguments")(str(tmp_path), **ARGUMENTS)
+        return kind(model=model, args=arguments, train_dataset=rows(16, "one", "other", label=[0.0, 1.0] * 8))
+
+    schedules = assert_trains_alike(getattr(sentence_transformers, f"{name}Trainer"), make, ONE_WAVE)
+    assert {each.name for each in schedules} == {"asynchronous"}
+
+
+def test_an_asynchronous_rule_takes_dpo_with_adapters(tmp_path):
+    schedules = compare(tmp_path, "DPO", rows(24, "prompt", "chosen", "rejected"), lora, ONE_WAVE)
+    assert {each.name for each in schedules} == {"asynchronous"}

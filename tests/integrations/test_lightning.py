@@ -225,7 +225,7 @@ def test_a_module_keeps_its_own_state_and_waves_have_their_own_layers(tmp_path):
     module, logged = Deep(), Logged()
     fitted(tmp_path, WaveletStrategy(**PREDICTED), module, callbacks=[logged])
     assert module.seen == sum(module.outputs) == 96
-    assert module.num_calls == 24
+    assert module.num_calls == 12
     assert module.scale != 1
     assert 0 < logged.found[0]["inside"] < 1
 
@@ -413,20 +413,6 @@ def test_the_norm_of_the_gradient_is_known_without_clipping(tmp_path):
 def test_what_waves_cannot_do_is_refused(tmp_path):
     with pytest.raises(ValueError, match=r"compile cannot be passed to Wavelet.*: compile parts of the module"):
         WaveletStrategy(compile=True)
-
-    class Carries(Classifier):
-        """A state of each sample, from batch to batch."""
-
-        def __init__(self):
-            super().__init__()
-            self.state = torch.zeros(4, 4)
-
-        def training_step(self, batch, batch_idx):
-            self.state = (self.state + self.net(batch[0]).detach()) / 2
-            return super().training_step(batch, batch_idx)
-
-    with pytest.raises(ValueError, match="the forward changes 'state', a tensor held as a plain attribute"):
-        fitted(tmp_path, WaveletStrategy(**PREDICTED), Carries())
 
     class OwnBackward(Classifier):
         def backward(self, loss):

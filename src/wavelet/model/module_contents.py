@@ -11,6 +11,7 @@ set of them usually serves a whole run.
 import operator
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator
+from functools import lru_cache
 from itertools import chain
 from typing import Any, NamedTuple
 
@@ -21,6 +22,7 @@ from wavelet._utils._torch.modules import buffer_table, parameter_table
 from wavelet.model.buffers_and_attributes import OF_EVERY_MODULE
 
 CONTAINERS = frozenset({dict, OrderedDict, defaultdict, list, set, deque})
+_DICT_METHODS = "__iter__", "__setitem__", "clear", "copy", "update", "values"
 _MAX_OPENED_ITEMS = 64
 """The containers and tensors in a container of at most so many items are captured too. Larger ones are tables."""
 _MAX_NESTED_ITEMS = 2**16
@@ -131,9 +133,9 @@ class ModuleContents:
         for name, value in attributes.items():
             if type(value) is Tensor:
                 self.other_tensors.append((f"{path}.{name}", value))
-            elif type(value) in CONTAINERS and not value:
+            elif _is_container(type(value)) and not value:
                 self._empty.append(value)
-            elif type(value) in CONTAINERS:
+            elif _is_container(type(value)):
                 self.filled.append(Container(f"{path}.{name}", value, value.copy()))
                 if name not in OF_EVERY_MODULE and len(value) <= _MAX_OPENED_ITEMS:
                     self._capture_items(f"{path}.{name}", value)
@@ -145,7 +147,7 @@ class ModuleContents:
     def _capture_items(self, name: str, container: Any) -> None:
         """Capture the containers and the tensors in one of the user's containers."""
         for key, item in container.items() if isinstance(container, dict) else enumerate(container):
-            if type(item) in CONTAINERS and len(item) <= _MAX_NESTED_ITEMS:
+            if _is_container(type(item)) and len(item) <= _MAX_NESTED_ITEMS:
                 self.filled.append(Container(f"{name}.{key}", item, item.copy()))
             elif type(item) is Tensor:
                 self.other_tensors.append((f"{name}.{key}", item))
@@ -153,6 +155,13 @@ class ModuleContents:
     def _have_dicts_same_values(self) -> bool:
         values = chain.from_iterable(map(dict.values, self._dicts))
         return list(map(len, self._dicts)) == self._lengths and all(map(operator.is_, values, self._values))
+
+
+@lru_cache(maxsize=1024)  # a bound for classes that are made at run time
+def _is_container(kind: type) -> bool:
+    """A subclass of dict, such as Lightning's ``hparams``, counts if it is read and written as a dict is."""
+    is_plain_dict = issubclass(kind, dict) and all(getattr(kind, name) is getattr(dict, name) for name in _DICT_METHODS)
+    return kind in CONTAINERS or is_plain_dict
 
 
 def _changes_in(container: Container) -> Iterator[Change]:
