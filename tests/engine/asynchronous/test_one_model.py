@@ -218,7 +218,7 @@ def test_a_hook_that_draws_gives_the_serial_result():
 def test_after_update_gets_the_model_with_the_new_weights_and_never_during_a_forward(options):
     def clamp(given):
         assert given is model
-        for weight in given.parameters():
+        for weight in users_weights:
             weight.clamp_(-0.1, 0.1)
 
     def checked(given, batch):
@@ -229,6 +229,15 @@ def test_after_update_gets_the_model_with_the_new_weights_and_never_during_a_for
         return value
 
     model, largest = mlp(norm=False), []
+    users_weights = list(model.parameters())
     trained(model, checked, after_update=clamp, resync=None, **options)
     assert largest[1] > 0.11
     assert largest[2:] == pytest.approx([0.1] * 8)
+
+
+@pytest.mark.parametrize("waves", [1, 2])
+def test_a_weight_that_a_custom_function_gets_from_a_closure_is_refused(waves):
+    model = small()
+    bias, model.factor = model[-1].bias, 1.0
+    with pytest.raises(ValueError, match="take it from its module"):
+        trained(model, lambda model, batch: loss(model, batch) + Masking.apply(bias, model).sum(), waves=waves)

@@ -132,9 +132,9 @@ def copy_gradient_hooks(source: Tensor, target: Tensor) -> None:
         return
     target.requires_grad_(True)  # a frozen weight accepts no hook
     for hook in (source._backward_hooks or {}).values():
-        target.register_hook(hook)  # type: ignore[no-untyped-call]
+        target.register_hook(hook)
     for hook in (source._post_accumulate_grad_hooks or {}).values():
-        target.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]
+        target.register_post_accumulate_grad_hook(hook)
     target.requires_grad_(source.requires_grad)
 
 

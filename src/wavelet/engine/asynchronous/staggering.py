@@ -18,6 +18,7 @@ from wavelet._utils._torch.tensors import base_of
 from wavelet.devices import tensors_in
 from wavelet.devices.fingerprint import fingerprints
 from wavelet.model.graph import Graph
+from wavelet.model.module_contents import Withheld
 from wavelet.model.snapshot import Snapshot
 from wavelet.model.writes import has_own_storage
 
@@ -86,12 +87,11 @@ class Staggering:
         Raises:
             ValueError: The loss trains a tensor outside the model.
         """
-        if self._num_waves == 1:  # whose backward runs on the caller's thread, and may train any tensor
-            return False
         num_nodes = next_node_number() - self._began
         is_due = self._is_watching or self._num_forwards.bit_count() == 1
         is_alone = (is_due or num_nodes not in self._functions) and self._search(Graph(loss), num_nodes, own, batch)
-        self.obstacle = self.obstacle or self._shared_state or self._functions.get(num_nodes, "")
+        if self._num_waves > 1:  # a single wave's backward runs on the caller's thread anyway
+            self.obstacle = self.obstacle or self._shared_state or self._functions.get(num_nodes, "")
         return is_alone
 
     def _search(self, graph: Graph, num_nodes: int, own: Iterable[Tensor], batch: object) -> bool:
@@ -122,6 +122,13 @@ class Staggering:
         given = tensors_in(batch)
         allowed = {id(tensor) for tensor in (*own, *given, *(base_of(part) for part in given))}
         others = {id(leaf): leaf for leaf in graph.leaves.values() if id(leaf) not in allowed}
+        if any(isinstance(leaf, Withheld) for leaf in others.values()):
+            raise ValueError(
+                "the loss reaches a weight through a view that was made earlier, or gives a weight from a list or a "
+                "closure to a custom autograd function, so the waves would not train it: take it from its module."
+            )
+        if self._num_waves == 1:  # whose backward may train any tensor
+            return {}
         for number, leaf in others.items():
             is_parameter = isinstance(leaf, nn.Parameter)
             if is_parameter or number in self._met:

@@ -40,6 +40,8 @@ class WaveTensors:
         self._places: list[tuple[dict[str, Any], str]] = []
         self._own: list[Any] = []
         self.parameters = self._copy_tensors()
+        # Another wave's weights are in the model if its forward has lent it.
+        self._by_users = dict(zip(map(id, model.parameters()), self.parameters, strict=True))
         training = [module.training for module in self.modules]
         self.modes = (training, [parameter.requires_grad for parameter in self.parameters])
 
@@ -55,7 +57,7 @@ class WaveTensors:
         theirs = self._swap(self._own)
         try:
             with ExitStack() as stack:
-                stack.enter_context(self._lend(dict(zip(map(id, theirs), self._own, strict=True))))
+                stack.enter_context(self._lend(dict(zip(map(id, theirs), self._own, strict=True)) | self._by_users))
                 if self._forward is not None:
                     stack.enter_context(replaced_attributes(self.model, forward=self._forward))
                 yield
