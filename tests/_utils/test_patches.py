@@ -15,6 +15,7 @@ import wavelet.engine.runner.inside.modules
 import wavelet.integrations.launcher.first_call
 import wavelet.integrations.launcher.models
 import wavelet.integrations.updates.request  # these register their patches, and the tape's
+import wavelet.tools.compare.first_update
 from tests.support.logs import Log
 from tests.support.texts import Text, next_token, texts
 from wavelet._utils._torch.patches import PATCHES, lend_attribute

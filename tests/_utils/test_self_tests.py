@@ -2,7 +2,6 @@
 
 import pytest
 import torch
-from torch.utils import checkpoint
 
 import wavelet
 from tests.support.texts import Text, next_token
@@ -13,9 +12,9 @@ pytestmark = pytest.mark.usefixtures("fresh_self_tests", "large_models")
 
 
 def test_asynchronous_waves_are_refused_if_a_recomputation_would_go_unnoticed(monkeypatch):
-    monkeypatch.setattr(checkpoint.CheckpointFunction, "backward", staticmethod(lambda _, slope: (None, None, slope)))
+    monkeypatch.setattr(self_tests, "checkpoint", lambda function, tensor, **_: function(tensor))
     model = Text()
-    with pytest.raises(ValueError, match=r"does not let Wavelet notice when a recomputation begins: use update="):
+    with pytest.raises(ValueError, match=r"does not let Wavelet notice the hooks that a forward leaves: use update="):
         wavelet.Wavelet(model, torch.optim.SGD(model.parameters()), next_token, update="predicted")
 
 

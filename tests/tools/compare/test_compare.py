@@ -8,8 +8,8 @@ import numpy
 import pytest
 
 from wavelet.tools.compare.command import compare
-from wavelet.tools.compare.probe import Record
-from wavelet.tools.compare.runs import Run
+from wavelet.tools.compare.record import Record
+from wavelet.tools.compare.runs import ProbedRun
 from wavelet.tools.compare.verdict import describe, judge
 
 SCRIPT = """
@@ -128,7 +128,7 @@ def test_a_mistake_is_named_before_the_script_runs(arguments, message, capsys):
 
 
 def run_of(seconds, gradient=(3.0, 4.0), **fields):
-    return Run(Record(seconds=seconds, peak_bytes=2**20, **fields), numpy.array(gradient))
+    return ProbedRun(Record(seconds=seconds, peak_bytes=2**20, **fields), numpy.array(gradient))
 
 
 def test_the_start_up_cost_is_repaid_by_the_steady_gain():

@@ -29,7 +29,7 @@ _SWITCHES = {
 }
 
 
-class Launch(NamedTuple):
+class ScriptLaunch(NamedTuple):
     """A script or a module with its arguments, and the options of its patch."""
 
     target: str
@@ -66,7 +66,7 @@ def launch(arguments: Sequence[str]) -> None:
         raise
 
 
-def read_launch(parser: argparse.ArgumentParser, given: argparse.Namespace) -> Launch:
+def read_launch(parser: argparse.ArgumentParser, given: argparse.Namespace) -> ScriptLaunch:
     """Check what `add_launch_arguments` has parsed. A mistake ends the program with the parser's message."""
     words = given.script[1:] if given.script[:1] == ["--"] else given.script
     if not words:
@@ -83,7 +83,7 @@ def read_launch(parser: argparse.ArgumentParser, given: argparse.Namespace) -> L
         options = options_for(**methods, fast_evaluation=not given.no_fast_evaluation, **switches)
     except ValueError as error:
         parser.error(str(error))
-    return Launch(target, given.is_module, scripts_arguments, options)
+    return ScriptLaunch(target, given.is_module, scripts_arguments, options)
 
 
 def _parser() -> argparse.ArgumentParser:

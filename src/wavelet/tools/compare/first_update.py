@@ -5,7 +5,7 @@ import zlib
 from collections.abc import Iterable
 from contextlib import ExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy
 import torch
@@ -16,9 +16,7 @@ from wavelet._utils._torch.patches import Patch, lend_attribute
 from wavelet._utils._torch.tensors import tree_leaves
 from wavelet.devices import local
 from wavelet.tape.forward import drawing_torchs_masks
-
-if TYPE_CHECKING:
-    from wavelet.tools.compare.probe import Record
+from wavelet.tools.compare.record import Record
 
 _MAX_SAMPLE = 2**22
 """Of a larger gradient, evenly spaced elements are compared, so that the probe adds little to the peak memory."""

@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict
 from itertools import pairwise
 from pathlib import Path
 from types import ModuleType
@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from wavelet.integrations.launcher.first_call import before_first_module_call
 from wavelet.integrations.launcher.imports import watching_imports
+from wavelet.tools.compare.record import Record
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer
@@ -36,7 +37,7 @@ UPDATES_ON_GPU = 200
 _POLL_SECONDS = 0.2
 
 
-class Request(NamedTuple):
+class ProbeRequest(NamedTuple):
     """The value of `VARIABLE`. ``updates`` is None for the device's default, and ``parent`` is the command's id."""
 
     folder: str
@@ -44,34 +45,15 @@ class Request(NamedTuple):
     parent: int
 
 
-@dataclass
-class Record:
-    """What one run has shown.
-
-    Attributes:
-        seconds: The time before each step of the optimizer, since the previous one or the first call of a module.
-        peak_bytes: The GPU's reserved memory, or else the process's resident memory.
-        weights, inputs: Checksums of the first weights, and of the first training forward's tensors.
-        rounding: The coarsest arithmetic of the first update, as a key of `verdict.TOLERANCES`.
-    """
-
-    device: str = "cpu"
-    seconds: list[float] = field(default_factory=list)
-    peak_bytes: int = 0
-    weights: int = 0
-    inputs: int = 0
-    rounding: str = "float32"
-
-
 def start() -> None:
     """Begin to watch this process."""
-    _Probe(Request(*json.loads(os.environ[VARIABLE])))
+    _Probe(ProbeRequest(*json.loads(os.environ[VARIABLE])))
 
 
 class _Probe:
     """Only the first optimizer that steps counts."""
 
-    def __init__(self, request: Request) -> None:
+    def __init__(self, request: ProbeRequest) -> None:
         self._request, self._folder = request, Path(request.folder)
         self._seed = int(os.environ.get("RANK", os.environ.get("LOCAL_RANK", "0")))
         self._record = Record()
@@ -146,6 +128,7 @@ class _Probe:
         try:
             self._write()
             if (summary := sys.modules.get("wavelet.integrations.summary")) is not None:
+                print(file=sys.stderr)  # a progress bar has not ended its line
                 summary.SUMMARY.report()
             if dist.is_available() and dist.is_initialized():
                 with suppress(RuntimeError):  # another rank may have been killed just after its barrier

@@ -16,6 +16,7 @@ import numpy
 import psutil
 
 from wavelet.tools.compare import probe
+from wavelet.tools.compare.record import Record
 
 _POLL_SECONDS = 0.1
 _RENDEZVOUS_TIMEOUT = timedelta(minutes=30)
@@ -36,14 +37,16 @@ class ScriptFailed(Exception):
     """A run has given nothing to compare."""
 
 
-class Run(NamedTuple):
+class ProbedRun(NamedTuple):
     """What the probe has recorded on the first rank. ``gradient`` is a sample of the first one, or None."""
 
-    record: probe.Record
+    record: Record
     gradient: Any
 
 
-def run_probed(name: str, arguments: Sequence[str], updates: int | None, variables: Mapping[str, str]) -> Run | None:
+def run_probed(
+    name: str, arguments: Sequence[str], updates: int | None, variables: Mapping[str, str]
+) -> ProbedRun | None:
     """Run Python with these arguments and further environment variables. The script prints to standard error.
 
     The result is None on all of torchrun's ranks but the first.
@@ -60,7 +63,7 @@ def run_probed(name: str, arguments: Sequence[str], updates: int | None, variabl
             **os.environ,
             **variables,
             "PYTHONPATH": os.pathsep.join(filter(None, [location, os.environ.get("PYTHONPATH")])),
-            probe.VARIABLE: json.dumps(probe.Request(location, updates, os.getpid())),
+            probe.VARIABLE: json.dumps(probe.ProbeRequest(location, updates, os.getpid())),
         }
         # In a session of its own, the script gets no Ctrl-C, after which it might save.
         process = subprocess.Popen([sys.executable, *arguments], env=environment, stdout=2, start_new_session=True)
@@ -107,12 +110,12 @@ def _kill_with_descendants(process: subprocess.Popen[bytes]) -> None:
     process.wait()
 
 
-def _read(name: str, folder: Path) -> Run:
+def _read(name: str, folder: Path) -> ProbedRun:
     path, gradient = folder / probe.RECORD, folder / probe.GRADIENT
-    record = probe.Record(**json.loads(path.read_text(encoding="utf-8"))) if path.exists() else probe.Record()
+    record = Record(**json.loads(path.read_text(encoding="utf-8"))) if path.exists() else Record()
     if len(record.seconds) < probe.MIN_UPDATES:
         raise ScriptFailed(
             f"under {name}, the script has ended after {len(record.seconds)} uncompiled steps of a torch optimizer, "
             f"but {probe.MIN_UPDATES} are needed."
         )
-    return Run(record, numpy.load(gradient) if gradient.exists() else None)
+    return ProbedRun(record, numpy.load(gradient) if gradient.exists() else None)

@@ -8,7 +8,7 @@ import numpy
 
 from wavelet._utils.text.tables import Table, as_text, mebibytes, significant
 from wavelet.tools.bench.turns import Spread, speedup_of_medians
-from wavelet.tools.compare.runs import Run
+from wavelet.tools.compare.runs import ProbedRun
 
 TOLERANCES = {"float32": 2e-3, "convolutions": 5e-2, "16 bits": 1e-1}
 """The relative difference that rounding explains. In ResNet-50 it switches ReLUs, which moves the gradient by 1%."""
@@ -40,7 +40,7 @@ class GradientCheck:
 
 
 @dataclass
-class Verdict:
+class ScriptVerdict:
     """The results, which are also the fields of the JSON file.
 
     Attributes:
@@ -58,7 +58,7 @@ class Verdict:
     gradient: GradientCheck
 
 
-def judge(plain: Run, ours: Run, *, changes_update: bool) -> Verdict:
+def judge(plain: ProbedRun, ours: ProbedRun, *, changes_update: bool) -> ScriptVerdict:
     """Compare the runs under ``python`` and under ``wavelet run``."""
     updates = min(len(plain.record.seconds), len(ours.record.seconds))
     half = updates // 2
@@ -66,7 +66,7 @@ def judge(plain: Run, ours: Run, *, changes_update: bool) -> Verdict:
     speed = speedup_of_medians(own, over=theirs)
     saved = statistics.median(theirs) - statistics.median(own)
     start_up = max(sum(ours.record.seconds[:half]) - sum(plain.record.seconds[:half]) + half * saved, 0.0)
-    return Verdict(
+    return ScriptVerdict(
         device=plain.record.device,
         updates=updates,
         python=Measured(*Spread.of(theirs), plain.record.peak_bytes),
@@ -78,7 +78,7 @@ def judge(plain: Run, ours: Run, *, changes_update: bool) -> Verdict:
     )
 
 
-def describe(verdict: Verdict) -> str:
+def describe(verdict: ScriptVerdict) -> str:
     """Return the report for a terminal."""
     columns = "python", "wavelet run"
     runs = verdict.python, verdict.wavelet
@@ -101,7 +101,7 @@ def describe(verdict: Verdict) -> str:
     )
 
 
-def _check_gradient(plain: Run, ours: Run) -> GradientCheck:
+def _check_gradient(plain: ProbedRun, ours: ProbedRun) -> GradientCheck:
     if plain.record.weights != ours.record.weights:
         return GradientCheck(not_compared=_NOT_REPEATABLE.format("weights"))
     if plain.record.inputs != ours.record.inputs:
