@@ -62,7 +62,16 @@ def test_all_are_used_and_then_restored(large_models):
     before = patchable()
     used = train("synchronous", fails=False) | train("predicted", fails=False)
     for_ranks = {"collectives", "lookups", "ddp calls", "ddp waves", "steps", "norms", "script updates"}
-    for_others = {*for_ranks, "fabric", "draws", "random state", "first call", "fused adam", "fused adam on gpu"}
+    for_others = {
+        "first update",
+        *for_ranks,
+        "fabric",
+        "draws",
+        "random state",
+        "first call",
+        "fused adam",
+        "fused adam on gpu",
+    }
     assert used - {"fabric", "draws"} == PATCHES.keys() - for_others
     assert patchable() == before
     for update in ("synchronous", "predicted"):

@@ -87,9 +87,10 @@ def own_rendezvous() -> dict[str, str]:
     """Return the variables under which torchrun's ranks meet a second time. Its store has the first run's addresses."""
     if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True":
         return {}
-    from torch.distributed import TCPStore
+    import torch.distributed as dist
 
-    store = TCPStore(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]), timeout=_RENDEZVOUS_TIMEOUT)
+    address = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
+    store = dist.TCPStore(*address, timeout=_RENDEZVOUS_TIMEOUT)  # type: ignore[attr-defined]
     if is_first_rank():
         with socket.create_server(("", 0)) as free:
             port = free.getsockname()[1]
