@@ -11,7 +11,6 @@ set of them usually serves a whole run.
 import operator
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator
-from functools import lru_cache
 from itertools import chain
 from typing import Any, NamedTuple
 
@@ -157,11 +156,11 @@ class ModuleContents:
         return list(map(len, self._dicts)) == self._lengths and all(map(operator.is_, values, self._values))
 
 
-@lru_cache(maxsize=1024)  # a bound for classes that are made at run time
 def _is_container(kind: type) -> bool:
     """A subclass of dict, such as Lightning's ``hparams``, counts if it is read and written as a dict is."""
-    is_plain_dict = issubclass(kind, dict) and all(getattr(kind, name) is getattr(dict, name) for name in _DICT_METHODS)
-    return kind in CONTAINERS or is_plain_dict
+    if kind in CONTAINERS:
+        return True
+    return issubclass(kind, dict) and all(getattr(kind, name) is getattr(dict, name) for name in _DICT_METHODS)
 
 
 def _changes_in(container: Container) -> Iterator[Change]:
