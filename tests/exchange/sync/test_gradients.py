@@ -13,6 +13,7 @@ from tests.exchange.ranks import run
 from tests.exchange.training import sgd
 from tests.support import models, oracle
 from tests.support.processes import until
+from wavelet.engine.asynchronous import staggering
 from wavelet.exchange import AllReduce, buckets
 
 pytestmark = pytest.mark.distributed
@@ -170,6 +171,7 @@ def test_a_gradient_that_is_infinite_on_one_rank_is_skipped_on_all():
 def last_part(rank, size, update):
     """The batches that end a round and whose first bucket was summed before their backward came to the first layer."""
     buckets.LEAST_BYTES = 256
+    staggering.is_wavelets = lambda _: True  # the hooks below only wait, and must do so in a wave's thread
     net = nn.Sequential(nn.Linear(8, 16), nn.Linear(16, 16), nn.Linear(16, 4))
     summed = []
 
