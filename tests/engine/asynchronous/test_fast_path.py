@@ -356,9 +356,10 @@ def test_a_killed_rank_ends_the_job(tmp_path):
 def test_a_tensor_attribute_carries_state_from_batch_to_batch():
     def loss(model, batch):
         model.count = model.count + 1
+        counts.append(model.count.item())
         return classify(model, batch)
 
-    model = Text(depth=1)
+    model, counts = Text(depth=1), []
     model.count = torch.zeros(())
     assert_skip(train(model, loss, map(texts, range(6)), update="neighbour")[1])
-    assert model.count == 6
+    assert counts == [1, 2, 3, 4, 5, 6]
