@@ -28,6 +28,7 @@ from wavelet.devices.device import Device, RandomState
 from wavelet.microbatches.write_log import WriteLog
 from wavelet.model.module_contents import Withheld
 from wavelet.model.snapshot import Snapshot
+from wavelet.tape.kernels.repeated_masks import ignoring_torchs_masks
 
 _MAX_KEPT_ELEMENTS = 1
 """A forward that drops its activations keeps scalars, such as the number of a cross-entropy's targets."""
@@ -88,6 +89,7 @@ class Rehearsal(ExitStack):
     def __enter__(self) -> Rehearsal:
         self.enter_context(noticing_other_threads())  # a generator that a loader's thread draws from is not rewound
         self.callback(RandomState(self._device).restore)
+        self.enter_context(ignoring_torchs_masks())
         snapshot = Snapshot(self._module.named_modules())
         self.callback(snapshot.restore)
         self.writes = WriteLog(snapshot.copied)

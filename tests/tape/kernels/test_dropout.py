@@ -12,6 +12,8 @@ import wavelet
 from tests.support.optimized import unpatch_torch
 from wavelet._utils._torch.patches import PATCHES
 from wavelet.batch import cost
+from wavelet.devices import make_own_device
+from wavelet.microbatches.rehearsal import Rehearsal
 from wavelet.tape.kernels.repeated_masks import CALLS_ON_TRIAL
 
 from ..models import IDS, MASK, REAL, Encoder, assert_close, assert_same, gradients, of_all, of_real, run
@@ -155,6 +157,14 @@ def test_a_forward_that_repeats_a_direct_forward_gets_its_masks(is_patched):
         torch.set_rng_state(state)
         assert_close(model(inputs), first)
         assert torch.rand(1) == after_first
+
+
+def test_a_rehearsal_does_not_change_the_masks_of_the_step():
+    model, inputs = wavelet.optimize(Dropping()), torch.randn(4, 9, 32)
+    with Rehearsal(model, make_own_device(inputs.device)):
+        model.forward(inputs)
+    model(inputs)
+    assert {"fast dropout", "fast attention"} <= set(wavelet.savings(model).kernels)
 
 
 def test_a_small_model_soon_stops_paying_for_repeated_masks(monkeypatch):

@@ -47,13 +47,14 @@ class _RecentMasks:
 
     Attributes:
         num_calls_by_torch: How many calls of such models are running, which torch runs alone.
+        num_rehearsals: How many checks and measurements are running, which must not change the masks of a step.
     """
 
     def __init__(self) -> None:
         self._by_seed: OrderedDict[int, _Drawn] = OrderedDict()
         self._step = 0
         self._last_step_of_torchs = -math.inf
-        self.num_calls_by_torch = 0
+        self.num_calls_by_torch = self.num_rehearsals = 0
 
     def install(self, stack: ExitStack) -> None:
         stack.callback(self._by_seed.clear)
@@ -91,7 +92,7 @@ class _RecentMasks:
                 return None
             draw_seed()  # so that the next mask is found too
             return drawn.kept().reshape(shape)
-        if self.num_calls_by_torch or _is_in_direct_method():
+        if not self.num_rehearsals and (self.num_calls_by_torch or _is_in_direct_method()):
             self.add(seed, 1 - probability, shape, None)
             self._last_step_of_torchs = self._step
         return None
@@ -128,6 +129,16 @@ def noting_torchs_masks(model: ModelState) -> Iterator[None]:
         yield
     finally:
         _RECENT.num_calls_by_torch -= 1
+
+
+@contextmanager
+def ignoring_torchs_masks() -> Iterator[None]:
+    """Surround a rehearsal, after which the step begins from the same random state."""
+    _RECENT.num_rehearsals += 1
+    try:
+        yield
+    finally:
+        _RECENT.num_rehearsals -= 1
 
 
 def draw_mask(forward: ForwardPass, rate: float, shape: Sequence[int]) -> Mask:
