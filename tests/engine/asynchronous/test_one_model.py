@@ -6,7 +6,9 @@ import operator
 import pickle
 import threading
 import weakref
+from types import SimpleNamespace
 
+import numpy
 import pytest
 import torch
 from torch import nn
@@ -126,7 +128,8 @@ class ReadsInBackward(nn.Module):
         factor = y.detach().mean(0).sigmoid()
         if self.way == "written tensor":
             return y.detach() + (y - y.detach()) * self.factor.copy_(factor)
-        self.factor = factor
+        if self.way != "graph":
+            self.factor = factor
         if self.way == "function":
             return Masking.apply(y, self)
         if self.way == "tensor hook":
@@ -152,6 +155,34 @@ def test_a_backward_that_reads_the_model_runs_before_the_next_forward(way, cause
     assert_same_training(found, wanted)
     assert (found[2].overlap, wanted[2].overlap) == ("exchange", "backward")
     assert cause in found[2].reason
+
+
+class WritesLate(nn.Module):
+    """Multiplies by a tensor that its forwards write to only after a warm-up, and unseen by autograd."""
+
+    def __init__(self, place):
+        super().__init__()
+        self.layers, self.num_forwards = small(), 0
+        self.register_buffer("buffer", torch.ones(4))
+        self.attribute = torch.ones(4) if place == "attribute" else None
+        helper, array = SimpleNamespace(factor=torch.ones(4)), numpy.ones(4, dtype="float32")
+        elsewhere = {"helper": lambda: helper.factor, "array": lambda: torch.from_numpy(array)}
+        self.factor = elsewhere.get(place, lambda: getattr(self, place))
+
+    def forward(self, x):
+        y = self.layers(x)
+        self.num_forwards += 1
+        if self.num_forwards > 5:
+            self.factor().data.copy_(y.detach().mean(0).sigmoid())
+        return y * self.factor()
+
+
+@pytest.mark.parametrize("place", ["attribute", "helper", "array"])
+def test_a_tensor_that_forwards_write_only_later_is_not_read_beside_them(place):
+    found, wanted = trained(WritesLate(place)), trained(WritesLate("buffer"))
+    assert_same_training(found, wanted)
+    assert (found[2].overlap, wanted[2].overlap) == ("exchange", "backward")
+    assert ("'attribute'" if place == "attribute" else "shape (4,)") in found[2].reason
 
 
 @each_rule

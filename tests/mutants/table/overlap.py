@@ -1,10 +1,14 @@
-"""Mutants of overlapping the whole batches of one update."""
+"""Mutants of overlapping the whole batches of one update, or the batches of an asynchronous rule."""
 
 from ..mutant import Mutant
 
 CUDA = "devices/cuda.py"
 HAZARDS = "waves/overlap/hazards.py"
+STAGGERING = "engine/asynchronous/staggering.py"
 
+LATE_WRITE = (
+    "tests/engine/asynchronous/test_one_model.py::test_a_tensor_that_forwards_write_only_later_is_not_read_beside_them"
+)
 TESTS = "tests/engine/synchronous/overlap"
 GUARDS = f"{TESTS}/test_guards.py"
 WAITS = f"{GUARDS}::test_a_forward_that_would_disturb_the_backward_waits"
@@ -61,4 +65,6 @@ MUTANTS = [
     Mutant("streams-additions", CUDA, "self.follow(self._last_additions.get(id(leaf)))", "pass", ORDERED),
     Mutant("streams-forwards", CUDA, "self.follow(self._last_forward)", "pass", ORDERED),
     Mutant("streams-end", CUDA, "self._streams[0].wait_stream(self._streams[1])", "pass", ORDERED),
+    Mutant("staggering-read-twice", STAGGERING, "storage in self._read or ", "", f"{LATE_WRITE}[helper]"),
+    Mutant("staggering-array", STAGGERING, " or not storage.resizable()", "", f"{LATE_WRITE}[array]"),
 ]

@@ -1,22 +1,21 @@
 """Finds out whether a wave's backward may run beside the next forward, which uses the same modules.
 
 It may not if it runs the user's code, which could read what that forward has assigned, or if it reads a tensor that
-forwards write to. The caller's thread then runs it, and only the exchange and the update overlap the next batch.
+all waves share, to which any later forward may write. The caller's thread then runs it, and only the exchange and the
+update overlap the next batch.
 """
 
-import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from weakref import WeakValueDictionary
+from itertools import chain
+from weakref import WeakSet, WeakValueDictionary
 
-import torch
-from torch import Tensor, nn
+from torch import Tensor, UntypedStorage, nn
 
 from wavelet._utils._torch.autograd import next_node_number, runs_unknown_code, saved_tensors
 from wavelet._utils._torch.backward_hooks import BACKWARD_HOOKS, collecting_hooks, is_wavelets
 from wavelet._utils._torch.tensors import base_of
 from wavelet.devices import tensors_in
-from wavelet.devices.fingerprint import fingerprints
 from wavelet.model.graph import Graph
 from wavelet.model.module_contents import Withheld
 from wavelet.model.snapshot import Snapshot
@@ -35,6 +34,7 @@ class Staggering:
 
     A search of a graph takes up to a millisecond. A graph with as many nodes as an earlier one is therefore assumed to
     be the same, and searched again only when the number of forwards has doubled. A term that joins later adds nodes.
+    Only the graphs of a model with tensors in plain attributes are all searched.
 
     Attributes:
         obstacle: Why the caller's thread must run the backward of the last forward, or an empty string.
@@ -44,12 +44,11 @@ class Staggering:
     def __init__(self, model: nn.Module, num_waves: int) -> None:
         self._model, self._num_waves = model, num_waves
         self._num_forwards = self._num_watched = self._began = 0
-        self._is_watching = False
+        self._is_watching = self._may_overlap = self._has_plain_tensors = False
         self._functions: dict[int, str] = {}  # by the node counts of graphs whose leaves are known: a custom function
         self._open: set[int] = set()  # the node counts of graphs with leaves that may be the user's
         self._met: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
-        self._read: weakref.WeakSet[torch.UntypedStorage] = weakref.WeakSet()  # by the watched backwards
-        self._written: dict[str, Tensor] = {}  # by the last watched forward
+        self._read: WeakSet[UntypedStorage] = WeakSet()  # by the backwards of the graphs that were searched
         self._shared_state = self.obstacle = ""
         self.close: Callable[[], None] = BACKWARD_HOOKS.apply_during_life_of(self)
 
@@ -57,22 +56,18 @@ class Staggering:
         """Note that a forward begins, which may also be a runner's."""
         self._began, self.obstacle = next_node_number(), ""
         self._num_forwards += 1
-        self._is_watching = False
+        self._is_watching = self._may_overlap = False
 
     @contextmanager
     def plain_forward(self) -> Iterator[None]:
         """Surround a call of the loss whose backward is left to a wave."""
         self._is_watching = self._num_waves > 1 and self._num_watched < NUM_WATCHED_FORWARDS * self._num_waves
         self._num_watched += self._is_watching
-        tensors = _plain_tensors(self._model) if self._is_watching else {}
-        before = fingerprints(list(tensors.values())) if tensors else []
+        self._may_overlap = self._num_waves > 1 and not self._shared_state
         with collecting_hooks() as hooks:
             yield
         if self._num_waves > 1 and not all(map(is_wavelets, hooks)):
             self.obstacle = _HOOKS
-        if tensors:
-            found = zip(tensors.items(), before, fingerprints(list(tensors.values())), strict=True)
-            self._written = {name: tensor for (name, tensor), old, new in found if new != old}
 
     def inspect(self, loss: Tensor, own: Iterable[Tensor], batch: object) -> bool:
         """Set `obstacle` after a forward. Return whether the loss has leaves of unknown origin, and so runs alone.
@@ -89,15 +84,19 @@ class Staggering:
         """
         num_nodes = next_node_number() - self._began
         is_due = self._is_watching or self._num_forwards.bit_count() == 1
-        is_alone = (is_due or num_nodes not in self._functions) and self._search(Graph(loss), num_nodes, own, batch)
+        is_alone = False
+        if is_due or num_nodes not in self._functions:
+            is_alone = self._search(Graph(loss), num_nodes, own, batch)
+        elif self._may_overlap and self._has_plain_tensors:
+            self._find_shared_state(Graph(loss), hides_what_it_reads=False)
         if self._num_waves > 1:  # a single wave's backward runs on the caller's thread anyway
-            self.obstacle = self.obstacle or self._shared_state or self._functions.get(num_nodes, "")
+            self.obstacle = self.obstacle or self._functions.get(num_nodes) or self._shared_state
         return is_alone
 
     def _search(self, graph: Graph, num_nodes: int, own: Iterable[Tensor], batch: object) -> bool:
         names = sorted(kind.__name__ for kind in graph.kinds if runs_unknown_code(kind))
         function = next((f"the backward runs Python code ({name})" for name in names if name != _COMPILED_NODE), "")
-        if self._is_watching:
+        if self._may_overlap:
             self._find_shared_state(graph, hides_what_it_reads=bool(names))
         others = self._foreign_leaves(graph, own, batch)
         if others and num_nodes not in self._open:
@@ -111,12 +110,26 @@ class Staggering:
         return False
 
     def _find_shared_state(self, graph: Graph, *, hides_what_it_reads: bool) -> None:
-        saved = (tensor for node in graph.nodes for tensor in saved_tensors(node))
-        self._read.update(tensor.untyped_storage() for tensor in saved if has_own_storage(tensor))
-        for name, tensor in self._written.items():
-            if hides_what_it_reads or tensor.untyped_storage() in self._read:
-                self._shared_state = f"the backward reads {name!r}, to which the next forward writes"
-        self._written = {}
+        """A tensor outside of the model's attributes is shared if two graphs read it, or if NumPy owns its memory."""
+        attributes = _plain_tensors(self._model)
+        self._has_plain_tensors = bool(attributes)
+        saved = (tensor for node in graph.nodes for tensor in saved_tensors(node) if has_own_storage(tensor))
+        read = {tensor.untyped_storage(): tensor for tensor in saved if not isinstance(base_of(tensor), nn.Parameter)}
+        for own in filter(has_own_storage, (*self._model.parameters(), *self._model.buffers())):
+            read.pop(own.untyped_storage(), None)
+        named = (
+            f"{name!r}, a plain attribute"
+            for name, tensor in attributes.items()
+            if hides_what_it_reads or tensor.untyped_storage() in read
+        )
+        others = (
+            f"a tensor of shape {tuple(tensor.shape)}"
+            for storage, tensor in read.items()
+            if storage in self._read or not storage.resizable()
+        )
+        if shared := next(chain(named, others), ""):
+            self._shared_state = f"the backward reads {shared} that all waves share"
+        self._read.update(read)
 
     def _foreign_leaves(self, graph: Graph, own: Iterable[Tensor], batch: object) -> dict[int, Tensor]:
         given = tensors_in(batch)
@@ -141,6 +154,10 @@ class Staggering:
 
 
 def _plain_tensors(model: nn.Module) -> dict[str, Tensor]:
-    """Return the tensors in attributes that are neither weights nor buffers, also in lists, tuples and dicts."""
+    """Return the tensors in attributes that are neither weights nor buffers, also in lists, tuples and dicts.
+
+    A tensor with a history, such as the weight of ``weight_norm``, is a result that each forward computes anew.
+    """
     found = Snapshot(model.named_modules(), tensors=False).plain_values(Tensor)
-    return {name: tensor for name, tensor in found if type(tensor) is Tensor and has_own_storage(tensor)}
+    dense = ((name, tensor) for name, tensor in found if type(tensor) is Tensor and has_own_storage(tensor))
+    return {name: tensor for name, tensor in dense if tensor.is_leaf}
