@@ -143,22 +143,32 @@ class AssignedAttributes:
     """The plain attributes that forwards are known to assign, such as a count of steps, which a state saves.
 
     Args:
-        modules: The modules, in the order of ``model.modules()``.
+        modules: Returns the present modules, in the order of ``model.modules()``.
     """
 
-    def __init__(self, modules: Sequence[nn.Module]) -> None:
+    def __init__(self, modules: Callable[[], Sequence[nn.Module]]) -> None:
         self._modules = modules
-        self._slots: list[Slot] = []
+        self._names: dict[int, set[str]] = {}  # by the id of the module, since layers come and go
 
     def add(self, slots: Iterable[Slot]) -> None:
         """Note further attributes."""
-        self._slots = sorted({*self._slots, *slots})
+        for index, name in slots:
+            self._names.setdefault(id(self._modules()[index]), set()).add(name)
 
     def values(self) -> dict[Slot, Any]:
         """Return the attributes as the next forward will find them."""
-        return {(index, name): vars(self._modules[index]).get(name, ABSENT) for index, name in self._slots}
+        return {
+            (index, name): vars(module).get(name, ABSENT)
+            for index, module in enumerate(self._modules() if self._names else ())
+            for name in sorted(self._names.get(id(module), ()))
+        }
 
-    def load(self, values: dict[Slot, Any]) -> None:
-        """Restore what `values` returned."""
+    def saved(self) -> list[tuple[int, str, Any]]:
+        """Return the attributes as a state holds them."""
+        return [(*slot, value) for slot, value in self.values().items() if value is not ABSENT]
+
+    def load(self, saved: Iterable[tuple[int, str, Any]]) -> None:
+        """Restore what `saved` returned."""
+        values = {(index, name): value for index, name, value in saved}
         self.add(values)
-        write(values, self._modules)
+        write(values, self._modules())

@@ -31,7 +31,7 @@ from wavelet.engine.asynchronous.wave import Wave
 from wavelet.engine.common.options import Options
 from wavelet.engine.runner.shares import GradientRequest
 from wavelet.exchange import Exchange
-from wavelet.model.buffers_and_attributes import ABSENT, AssignedAttributes, BufferSlots, Slot, save_buffers, write
+from wavelet.model.buffers_and_attributes import AssignedAttributes, BufferSlots, Slot, save_buffers, write
 from wavelet.model.loss import num_targets, split_result
 from wavelet.model.snapshot import Snapshot
 from wavelet.tape.entry.scopes import leave_alone, on_this_thread
@@ -120,7 +120,7 @@ class Forward:
         self._num_waves = device.num_waves
         self._staggering = Staggering(user_state.model, device.num_waves)
         self._modules = list(user_state.model.modules())
-        self._attributes = AssignedAttributes(self._modules)
+        self._attributes = AssignedAttributes(partial(list, self._modules))
         self.is_running = False
         self._start_attributes: dict[Slot, Any] = {}
         self._counts: Counts | None = None
@@ -246,10 +246,9 @@ class Forward:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state that the next forward starts from."""
-        passed_on = self._attributes.values()
         return {
             "buffers": self.buffers,
-            "attributes": [(*slot, value) for slot, value in passed_on.items() if value is not ABSENT],
+            "attributes": self._attributes.saved(),
             "counts": None if self._counts is None else tuple(map(sorted, self._counts)),
             **self.runners.state_dict(),
         }
@@ -257,7 +256,7 @@ class Forward:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore what `state_dict` returned."""
         self.buffers[:] = state["buffers"]
-        self._attributes.load({(index, name): value for index, name, value in state.get("attributes", ())})
+        self._attributes.load(state.get("attributes", ()))
         if (counts := state.get("counts")) is not None:  # an earlier version did not save them
             batch_counters, sample_counters = counts
             self._counts = Counts(frozenset(batch_counters), frozenset(map(tuple, sample_counters)))

@@ -1,11 +1,11 @@
 """Saves and loads what forwards leave in a model: its buffers, and plain attributes such as a count of steps."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 from wavelet.engine.runner.model import Model
-from wavelet.model.buffers_and_attributes import Slot, write
+from wavelet.model.buffers_and_attributes import AssignedAttributes
 from wavelet.model.snapshot import Snapshot
 
 _WATCHED_BATCHES = 2
@@ -17,7 +17,7 @@ class Counters:
 
     def __init__(self, model: Model) -> None:
         self._model = model
-        self._names: dict[int, set[str]] = {}  # by the id of the module, since layers come and go
+        self._attributes = AssignedAttributes(lambda: model.modules)
         self._num_watched = 0
 
     def watching(self) -> AbstractContextManager[None]:
@@ -28,29 +28,17 @@ class Counters:
         """Return the buffers, and the plain attributes that forwards change."""
         return {
             "buffers": [None if buffer is None else buffer.detach() for buffer in self._model.buffers.values()],
-            "attributes": [
-                (index, name, vars(module)[name])
-                for index, module in enumerate(self._model.modules)
-                for name in sorted(self._names.get(id(module), ()))
-                if name in vars(module)
-            ],
+            "attributes": self._attributes.saved(),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the result of `state_dict`."""
         self._model.buffers.load(state["buffers"])
-        counters = {(index, name): value for index, name, value in state.get("attributes", ())}
-        write(counters, self._model.modules)
-        self._names.clear()
-        self._note(counters)
+        self._attributes.load(state.get("attributes", ()))
 
     @contextmanager
     def _compared(self) -> Iterator[None]:
         snapshot = Snapshot((("", module) for module in self._model.modules), tensors=False)
         yield
         self._num_watched += 1
-        self._note(snapshot.changed_counters())
-
-    def _note(self, slots: Iterable[Slot]) -> None:
-        for index, name in slots:
-            self._names.setdefault(id(self._model.modules[index]), set()).add(name)
+        self._attributes.add(snapshot.changed_counters())
