@@ -6,14 +6,18 @@ import sys
 
 import numpy
 import pytest
+import torch
+from torch import nn
 
 from wavelet.tools.compare.command import compare
+from wavelet.tools.compare.first_update import FirstUpdate
 from wavelet.tools.compare.record import Record
 from wavelet.tools.compare.runs import ProbedRun
 from wavelet.tools.compare.verdict import describe, judge
 
 SCRIPT = """
 import atexit, os, pathlib, sys
+import numpy
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -41,17 +45,22 @@ class Model(nn.Module):
 
 model = nn.parallel.DistributedDataParallel(Model()) if dist.is_initialized() else Model()
 optimizer = torch.optim.AdamW(model.parameters())
+generator = numpy.random.default_rng()
 atexit.register(pathlib.Path("at-exit").touch)
 
 
 def closure():
     mask = torch.arange(32) < torch.randint(2, 16, (16, 1))
     optimizer.zero_grad()
-    model(torch.randint(1, 50, mask.shape) * mask, attention_mask=mask.long()).backward()
+    model(torch.randint(1, 50, mask.shape) * mask, attention_mask=mask.long()).mul(generator.random()).backward()
 
 
 try:
-    for _ in range({"short": 5, "tiny": 2}.get(way, 1000)):
+    for step in range({"short": 5, "tiny": 2}.get(way, 1000)):
+        if way == "new optimizers":
+            optimizer = torch.optim.AdamW(model.parameters())
+        if way == "phases" and step < 3:
+            optimizer = torch.optim.AdamW((model.layers if step == 2 else model.words).parameters())
         if way == "closure":
             optimizer.step(closure)
         else:
@@ -71,7 +80,7 @@ def compared(folder, way, *flags, launcher=()):
     return process, json.loads(path.read_text(encoding="utf-8")) if path.exists() else None
 
 
-@pytest.mark.parametrize("way", ["loop", "closure"])
+@pytest.mark.parametrize("way", ["loop", "closure", "new optimizers", "phases"])
 def test_a_script_with_dropout_and_without_a_seed_has_the_same_gradient_and_never_saves(tmp_path, way):
     process, result = compared(tmp_path, way)
     assert process.returncode == 0, process.stderr
@@ -151,3 +160,21 @@ def test_other_batches_and_another_update_are_not_compared():
     plain, ours = run_of([1] * 4), run_of([1] * 4, (0, 1), inputs=1)
     assert "different batches" in judge(plain, ours, changes_update=False).gradient.not_compared
     assert "its own gradient" in judge(plain, ours, changes_update=True).gradient.not_compared
+
+
+class Experts(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.weight = nn.Parameter(torch.ones(2, 4, 4))
+
+    def forward(self, x):
+        return x @ self.weight
+
+
+@pytest.mark.parametrize(("make", "rounding"), [(Experts, "float32"), (lambda: nn.Conv1d(4, 4, 1), "convolutions")])
+def test_only_a_convolution_gets_its_loose_tolerance(make, rounding, tmp_path):
+    model, record = make(), Record()
+    update = FirstUpdate(record, tmp_path / "gradient.npy")
+    model(torch.ones(2, 4, 4)).sum().backward()
+    update.before_step(torch.optim.SGD(model.parameters()), has_closure=False, saves=False)
+    assert record.rounding == rounding

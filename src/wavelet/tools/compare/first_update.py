@@ -22,7 +22,9 @@ _MAX_SAMPLE = 2**22
 """Of a larger gradient, evenly spaced elements are compared, so that the probe adds little to the peak memory."""
 _MAX_CHECKED = 2**12
 """The elements of each tensor that go into a checksum."""
-_MIN_CONVOLUTION_DIMS = 3
+_CONVOLUTIONS = nn.Conv1d, nn.Conv2d, nn.Conv3d, nn.ConvTranspose1d, nn.ConvTranspose2d, nn.ConvTranspose3d
+_MIN_FILTER_DIMS = 4
+"""Such a weight shows a convolution that is called as a function. One with three dimensions may be stacked experts."""
 
 _watching: list[FirstUpdate] = []
 
@@ -39,12 +41,14 @@ class FirstUpdate:
         self._until_gradient.enter_context(_PATCH.applied())
         self._until_gradient.enter_context(drawing_torchs_masks())
 
-    def note_call(self, arguments: Any) -> None:
+    def note_call(self, module: nn.Module, arguments: Any) -> None:
         """Look at a module's call."""
         if not torch.is_grad_enabled():
             return
         if torch.is_autocast_enabled("cpu") or torch.is_autocast_enabled("cuda"):
             self._record.rounding = "16 bits"
+        elif self._record.rounding == "float32" and isinstance(module, _CONVOLUTIONS):
+            self._record.rounding = "convolutions"
         if not self._has_inputs and (tensors := [leaf for leaf in tree_leaves(arguments) if type(leaf) is Tensor]):
             self._has_inputs = True
             self._record.inputs = _checksum(tensors)
@@ -56,7 +60,7 @@ class FirstUpdate:
         record.device, record.weights = weights[0].device.type, _checksum(weights)
         if any(weight.element_size() < torch.float32.itemsize for weight in weights) or _has_coarse_products(weights):
             record.rounding = "16 bits"
-        elif record.rounding == "float32" and any(weight.dim() >= _MIN_CONVOLUTION_DIMS for weight in weights):
+        elif record.rounding == "float32" and any(weight.dim() >= _MIN_FILTER_DIMS for weight in weights):
             record.rounding = "convolutions"
 
         def take_gradient(*_: Any) -> None:
@@ -107,7 +111,7 @@ def _install(stack: ExitStack) -> None:
     def call_module(self: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
         if not torch.compiler.is_compiling():
             for update in _watching:
-                update.note_call((args, kwargs))
+                update.note_call(self, (args, kwargs))
         return original(self, *args, **kwargs)
 
     lend_attribute(stack, nn.Module, "__call__", call_module)

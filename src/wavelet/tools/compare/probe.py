@@ -51,13 +51,13 @@ def start() -> None:
 
 
 class _Probe:
-    """Only the first optimizer that steps counts."""
+    """An update ends where a weight is stepped again, so a script may have several optimizers, or replace them."""
 
     def __init__(self, request: ProbeRequest) -> None:
         self._request, self._folder = request, Path(request.folder)
         self._seed = int(os.environ.get("RANK", os.environ.get("LOCAL_RANK", "0")))
         self._record = Record()
-        self._optimizer: Optimizer | None = None
+        self._stepped: set[tuple[type, int]] = set()  # by the class too, since one optimizer may step another
         self._first: FirstUpdate | None = None
         self._began: float | None = None
         self._moments: list[Any] = []  # of each step: the host's time, or a GPU's event
@@ -69,6 +69,7 @@ class _Probe:
 
     def _on_numpy(self, module: ModuleType) -> None:
         module.seed(self._seed)
+        module.bit_generator.randbits = random.Random(self._seed).getrandbits  # the entropy of ``default_rng()``
 
     def _on_torch(self, torch: ModuleType) -> None:
         from wavelet._utils._torch.optimizers import add_step_listener
@@ -83,12 +84,15 @@ class _Probe:
 
     def _before_step(self, optimizer: Optimizer, has_closure: bool) -> None:
         assert self._first is not None
-        if self._optimizer is None:
+        weights = {(type(optimizer), id(weight)) for group in optimizer.param_groups for weight in group["params"]}
+        if not self._moments:
             self._before_first_step(optimizer, has_closure)
-        elif optimizer is not self._optimizer:
+        elif self._stepped.isdisjoint(weights):
+            self._stepped |= weights
             return
         else:
             self._first.end()
+        self._stepped = weights
         self._moments.append(self._now())
         default = UPDATES_ON_GPU if self._record.device == "cuda" else UPDATES_ON_CPU
         if len(self._moments) >= (self._request.updates or default):
@@ -98,7 +102,6 @@ class _Probe:
         import torch.distributed as dist
 
         assert self._first is not None
-        self._optimizer = optimizer
         self._record.seconds = [0.0 if self._began is None else time.perf_counter() - self._began]
         self._is_first_rank = not (dist.is_available() and dist.is_initialized() and dist.get_rank())
         self._first.before_step(optimizer, has_closure=has_closure, saves=self._is_first_rank)
