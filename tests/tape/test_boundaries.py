@@ -294,6 +294,7 @@ def test_a_sharded_model_gets_the_kernels_and_holds_no_weights(group_of_one):
     assert_close(*results)
     savings = wavelet.savings(model)
     assert (savings.forwards, savings.computed, savings.replays.total()) == (1, 1, 0)
+    assert "1 without skipping, since FSDP frees each weight" in str(savings)
 
 
 def test_a_custom_function_in_inference_mode_may_call_the_model():

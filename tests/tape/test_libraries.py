@@ -126,6 +126,23 @@ def test_experts_and_their_balancing_loss(implementation):
     assert assert_same(program, lambda: mixtral(experts_implementation=implementation), replays=False).computed < 0.7
 
 
+@pytest.mark.parametrize("implementation", ["eager", "grouped_mm"])
+@pytest.mark.parametrize("reads_padding", [False, True])
+def test_experts_with_lora(implementation, reads_padding):
+    import peft
+
+    def make():
+        targets = ["experts.gate_up_proj", "experts.down_proj", "gate.weight"]
+        lora = peft.LoraConfig(target_modules=["q_proj"], target_parameters=targets, init_lora_weights=False)
+        return peft.get_peft_model(mixtral(experts_implementation=implementation), lora)
+
+    def program(model):
+        outputs = model(**BATCH)
+        return gradients(model, of_all(outputs.logits) if reads_padding else outputs.loss)
+
+    assert (assert_same(program, make, replays=reads_padding).computed < 0.7) != reads_padding
+
+
 def test_a_replay_gives_the_experts_their_earlier_weights():
     def program(model):
         logits = model(**BATCH).logits

@@ -8,7 +8,7 @@ import re
 import sys
 import textwrap
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
@@ -30,6 +30,8 @@ _NO_MODEL = (
     "Wavelet: the launcher has found no model to optimize in this process. It leaves compiled code alone, and models "
     "for which the script calls Wavelet itself."
 )
+_OF_TRAINER = "The trainer's model"
+_EVALUATION_LOSES = "  Replays have cost more than was saved. With --no-fast-evaluation, torch evaluates alone."
 
 
 class _EngineBatches:
@@ -67,7 +69,7 @@ class ExitSummary:
 
     def __init__(self) -> None:
         self._batches = _EngineBatches()
-        self._watched: dict[str, list[Savings]] = defaultdict(list)  # by activity; these counts still grow
+        self._watched: dict[str, list[Mapping[str, Savings]]] = defaultdict(list)  # by activity; they still grow
         self._evaluated: Savings | None = None  # the sum of the batches that trainers have evaluated
         self._waves: list[WaveCounts | UpdateCounts] = []
         self._waiting = 0.0
@@ -88,8 +90,8 @@ class ExitSummary:
         finally:
             self._num_patches -= 1
 
-    def watch(self, *, training: Savings, evaluation: Savings) -> None:
-        """Report these counts as they will be at the end."""
+    def watch(self, *, training: Mapping[str, Savings], evaluation: Mapping[str, Savings]) -> None:
+        """Report these counts, by the names of their models, as they will be at the end."""
         self._is_first_rank = is_first_rank()
         self._watched["training"].append(training)
         self._watched["evaluation"].append(evaluation)
@@ -132,11 +134,19 @@ class ExitSummary:
 
     def _lines(self) -> Iterator[str]:
         yield from self._batches.lines()
-        evaluations = [*self._watched["evaluation"], *filter(None, [self._evaluated])]
-        for activity, counts in ("training", self._watched["training"]), ("evaluation", evaluations):
-            if any(savings.forwards or savings.unoptimized for savings in counts):
+        by_trainers = [] if self._evaluated is None else [{_OF_TRAINER: self._evaluated}]
+        training = _by_model(self._watched["training"])
+        evaluation = _by_model([*self._watched["evaluation"], *by_trainers])
+        has_names = len(training.keys() | evaluation.keys()) > 1
+        for activity, models in ("training", training), ("evaluation", evaluation):
+            if models:
                 yield f"Wavelet, in {activity}:"
-                yield textwrap.indent(str(sum(counts[1:], counts[0])), "  ")
+            for name, savings in models.items():
+                if has_names:
+                    yield f"  {name}:"
+                yield textwrap.indent(str(savings), "    " if has_names else "  ")
+        if any(savings.computed > 1 for savings in evaluation.values()):
+            yield _EVALUATION_LOSES
         yield from map(str, self._waves)
         if self._waiting >= _MIN_WAITING:
             yield (
@@ -146,6 +156,16 @@ class ExitSummary:
 
 
 SUMMARY = ExitSummary()
+
+
+def _by_model(watched: list[Mapping[str, Savings]]) -> dict[str, Savings]:
+    """Sum the counts of all patches for each model that has been called."""
+    totals: dict[str, Savings] = {}
+    for counts in watched:
+        for name, savings in list(counts.items()):
+            if savings.forwards or savings.unoptimized:
+                totals[name] = totals[name] + savings if name in totals else savings
+    return totals
 
 
 def is_first_rank() -> bool:

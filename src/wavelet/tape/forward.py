@@ -76,6 +76,7 @@ class ForwardPass:
         paused: The layers that must not begin to pack. A recomputation must see the same ones as its forward.
         masks: The attention masks that the kernel has read, by their ids. Most models pass one mask to all layers.
         has_lazy_layers: Whether a layer has returned a lazy tensor.
+        against_packing: Why a module or a layer of the forward could not begin to pack, or an empty string.
         memo: What was derived from the masks and the other inputs that a GPU's blocks share.
         programs: The `wavelet.tape.programs.blocks.BlockCalls` that runs the repeated blocks, if they may be programs.
     """
@@ -94,6 +95,7 @@ class ForwardPass:
         num_forwards = model.training.num_forwards + model.evaluation.num_forwards
         self.is_audited = bool(self.switches.audit and num_forwards % self.switches.audit == 0)
         self.has_lazy_layers = False
+        self.against_packing = ""
         self.masks: dict[int, HeldTensor] = {}
         self.memo = TensorMemo()
         self.programs: Any = None

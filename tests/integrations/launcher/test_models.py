@@ -4,6 +4,7 @@ import copy
 import gc
 import io
 import pickle
+import re
 import threading
 import warnings
 from contextlib import nullcontext
@@ -112,8 +113,25 @@ def test_a_teacher_and_separately_called_parts_are_optimized_and_a_loss_module_d
     with wavelet.patch():
         torch.testing.assert_close(run(), wanted, rtol=1e-4, atol=1e-4)
     training, evaluation = summary().split("Wavelet, in evaluation:")
-    assert "Optimized forwards: 2\n" in training
-    assert "Optimized forwards: 1\n" in evaluation
+    part = r"\n  (\w+), first called at (.*):\d+:\n    Optimized forwards: 1\n"
+    assert [name for name, _ in re.findall(part, training)] == ["Text", "Linear"]
+    assert re.findall(part, training)[1][1] == __file__
+    assert [name for name, _ in re.findall(part, evaluation)] == ["Text"]
+
+
+def test_models_that_one_line_makes_in_a_loop_share_a_part_of_the_summary(summary):
+    with wavelet.patch():
+        for _ in range(3):
+            next_token(Text(), texts())
+    assert summary().startswith("Wavelet, in training:\n  Optimized forwards: 3\n")
+
+
+@pytest.mark.parametrize("exports", [False, True])
+def test_an_evaluation_that_loses_by_its_replays_gets_the_switch(exports, summary):
+    model, batch = Text().eval(), texts()
+    with wavelet.patch(), torch.no_grad():
+        logits(model, batch).numpy() if exports else next_token(model, batch)
+    assert ("--no-fast-evaluation" in summary()) == exports
 
 
 def test_images_get_the_kernels():
@@ -257,10 +275,10 @@ def test_a_small_model_and_one_on_another_device_say_why_they_gain_nothing(summa
         nn.Linear(4, 4, device="meta")(torch.ones(2, 4, device="meta"))
         monkeypatch.setattr("wavelet.batch.cost.MIN_WORK", 1e6)
         nn.Linear(4, 4)(torch.ones(2, 4))
-    assert summary().splitlines()[-3:] == [
-        "  Other forwards: 2",
-        "    1 left to torch, since the model is not on the CPU",
-        "    1 left to torch, since the model and the batch are too small to gain",
+    assert [line.strip() for line in summary().splitlines() if line.startswith(6 * " ")] == [
+        "1 left to torch, since the model is not on the CPU",
+        "1 left to torch, since the model and the batch are too small to gain",
+        "Nothing can be gained here.",
     ]
 
 

@@ -170,4 +170,18 @@ MUTANTS = [
         "tests/tape/test_tape.py::"
         "test_a_weight_whose_address_was_taken_stays_there_while_outputs_outlive_its_updates[weight]",
     ),
+    mutant(
+        "renewed-seed",
+        "kernels/repeated_masks",
+        "drawn._replace(step=self._step)",
+        "drawn",
+        "kernels/test_dropout.py::test_a_state_that_each_step_restores_keeps_torchs_masks",
+    ),
+    mutant(
+        "marked-weight",
+        "recording/held",
+        "not is_ordinary_class(type(tensor))",
+        "type(tensor) not in (Tensor, nn.Parameter)",
+        "test_savings.py::test_a_replay_has_the_earlier_values_of_such_weights",
+    ),
 ]

@@ -142,6 +142,16 @@ def test_a_forward_that_repeats_a_transform_gets_its_masks(transform):
     assert {"fast dropout", "fast attention"} <= set(wavelet.savings(model).kernels)
 
 
+def test_a_state_that_each_step_restores_keeps_torchs_masks():
+    model, inputs = wavelet.optimize(Dropping()), torch.randn(4, 9, 32)
+    optimizer, state = torch.optim.SGD([torch.ones(1)]), torch.get_rng_state()
+    first = under_a_mode(model, inputs)
+    for _ in range(12):  # more steps than an unused mask is remembered for
+        torch.set_rng_state(state)
+        assert_close(model(inputs), first)
+        optimizer.step()
+
+
 class DroppingFirst(Dropping):
     def forward(self, x):
         return self.inner(F.dropout(x, 0.25)) + self.drop(x)

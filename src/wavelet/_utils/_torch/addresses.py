@@ -7,10 +7,11 @@ from contextlib import ExitStack
 from typing import Any
 
 import torch
-from torch import Tensor, UntypedStorage, nn
+from torch import Tensor, UntypedStorage
 
 from wavelet._utils._torch.ambient import never_compiled
 from wavelet._utils._torch.patches import Patch, lend_attribute
+from wavelet._utils._torch.tensors import is_ordinary_class
 
 _PASSING_READERS = frozenset(
     {"wavelet", "torch", "transformers", "safetensors", "accelerate", "huggingface_hub", "peft"}
@@ -32,7 +33,7 @@ def _noticing(original: Callable[[Any], int]) -> Callable[[Any], int]:
         if caller is None or caller.f_globals.get("__name__", "").partition(".")[0] not in _PASSING_READERS:
             if type(owner) is UntypedStorage:
                 _known_storages.add(owner)
-            elif type(owner) in (Tensor, nn.Parameter) and owner.layout is torch.strided:
+            elif is_ordinary_class(type(owner)) and owner.layout is torch.strided:
                 _known_storages.add(owner.untyped_storage())
         return address
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from functools import lru_cache
 from typing import Any
 
 import torch
@@ -99,12 +100,25 @@ def has_storage(tensor: Tensor) -> bool:
     return torch._C._has_storage(tensor)
 
 
+_HARMLESS_OVERRIDES = frozenset({"__new__", "__init__", "__repr__", "__deepcopy__", "__reduce_ex__"})
+
+
+@lru_cache(maxsize=256)  # a bound for the classes that a program makes at run time
+def is_ordinary_class(kind: type) -> bool:
+    """Return whether operators treat a class as they do ``Tensor``, like a subclass that only marks some weights."""
+    if not issubclass(kind, torch.nn.Parameter):
+        return kind is Tensor
+    members = (item for base in kind.__mro__ if base not in torch.nn.Parameter.__mro__ for item in vars(base).items())
+    overrides = (name for name, member in members if callable(member) or isinstance(member, (property, classmethod)))
+    return not any(hasattr(Tensor, name) and name not in _HARMLESS_OVERRIDES for name in overrides)
+
+
 def is_plain_memory(tensor: Tensor) -> bool:
     """Return whether C code finds a CPU tensor's values at its address and strides.
 
-    It does not for a subclass, inside ``torch.vmap``, or where torch only notes that the values are zero or negated.
+    It does not for most subclasses, inside ``torch.vmap``, or where torch only notes that they are zero or negated.
     """
-    is_dense = type(tensor) in (Tensor, torch.nn.Parameter) and tensor.layout == torch.strided and not tensor.is_nested
+    is_dense = is_ordinary_class(type(tensor)) and tensor.layout == torch.strided and not tensor.is_nested
     return is_dense and tensor.is_cpu and has_storage(tensor) and not (tensor._is_zerotensor() or tensor.is_neg())
 
 

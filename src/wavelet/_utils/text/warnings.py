@@ -1,7 +1,10 @@
 """The warning classes, and warnings that point at the user's code."""
 
 import sys
+import sysconfig
+import traceback
 import warnings
+from pathlib import PurePath
 from types import FrameType
 
 _PASSED_OVER = frozenset({"torch", "wavelet", "contextlib", "functools"})
@@ -54,6 +57,22 @@ def users_frame() -> tuple[FrameType, int]:
     while frame.f_back is not None and frame.f_globals.get("__name__", "").partition(".")[0] in _PASSED_OVER:
         frame, level = frame.f_back, level + 1
     return frame, level
+
+
+def is_installed(file: str) -> bool:
+    """Return whether a source file belongs to Python or to an installed library, which its user cannot edit."""
+    is_pythons = file.startswith(("<frozen", sysconfig.get_path("stdlib")))
+    return is_pythons or not {"site-packages", "dist-packages"}.isdisjoint(PurePath(file).parts)
+
+
+def users_line() -> str:
+    """Return the innermost line outside of all libraries as ``file:line``, or an empty string."""
+    for frame, line in traceback.walk_stack(users_frame()[0]):
+        package = frame.f_globals.get("__name__", "").partition(".")[0]
+        is_launcher = frame.f_globals.get("__package__") == "wavelet"  # ``python -m`` names it ``__main__``
+        if package not in _PASSED_OVER and not is_launcher and not is_installed(frame.f_code.co_filename):
+            return f"{frame.f_code.co_filename}:{line}"
+    return ""
 
 
 def warn(message: str, category: type[WaveletWarning]) -> None:

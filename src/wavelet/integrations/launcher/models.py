@@ -1,7 +1,9 @@
 """Optimizes each model of a script from its first call on, and gives the script the faster update."""
 
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import nn
@@ -9,6 +11,7 @@ from torch.optim import Optimizer
 
 from wavelet._utils._torch.modules import parameter_table
 from wavelet._utils._torch.optimizers import add_step_listener, remove_step_listener
+from wavelet._utils.text.warnings import users_line
 from wavelet.integrations.launcher.update import FUSED_ADAM, FUSED_ADAM_ON_GPU
 from wavelet.integrations.summary import SUMMARY
 from wavelet.tape.entry.adoption import Adopter
@@ -43,7 +46,9 @@ class ScriptModels:
         self._before_training = before_training
         self._has_fast_evaluation, self._on_training = fast_evaluation, on_training
         self._switches = switches
-        self._training, self._evaluation = Savings(), Savings()
+        self._training: defaultdict[str, Savings] = defaultdict(Savings)  # by the model's name
+        self._evaluation: defaultdict[str, Savings] = defaultdict(Savings)
+        self._names: WeakKeyDictionary[ModelState, str] = WeakKeyDictionary()
         self._before_last_step = Savings()
         self._has_stepped = False
         self._adopter: Adopter | None = None
@@ -51,7 +56,7 @@ class ScriptModels:
     @property
     def last_schedule(self) -> Schedule | None:
         """How the forwards for the last update ran, or None before the first."""
-        last = self._training - self._before_last_step
+        last = sum(self._training.values(), Savings()) - self._before_last_step
         return whole_batch(last) if last.forwards or last.unoptimized else None
 
     @contextmanager
@@ -74,16 +79,25 @@ class ScriptModels:
             self._before_training()
         if marked is not None or self._adopter is None:
             return leave_alone(module, marked)
-        claim = self._adopter.claim(self._training if is_training else self._evaluation, module, None)
+        claim = self._adopter.claim(None, module, None)
         if claim is None:
             return None
+        counts = self._training if is_training else self._evaluation
+        claim = claim._replace(savings=counts[self._name_of(claim.model, module)])
         if not is_training:
             return claim if self._has_fast_evaluation else claim._replace(obstacle=_NOT_WANTED)
         if torch.is_grad_enabled():
             self._on_training()
         if self._has_stepped:
-            self._before_last_step, self._has_stepped = self._training + Savings(), False
+            self._before_last_step, self._has_stepped = sum(list(self._training.values()), Savings()), False
         return claim
+
+    def _name_of(self, model: ModelState, module: nn.Module) -> str:
+        """Models that one line calls first share a name, so a script that makes them in a loop has a short summary."""
+        if model not in self._names:
+            line = users_line()
+            self._names[model] = type(module).__name__ + (f", first called at {line}" if line else "")
+        return self._names[model]
 
     def _note_step(self, _optimizer: Optimizer, _has_closure: bool) -> None:
         self._has_stepped = True

@@ -7,13 +7,12 @@ from torch.utils.weak import WeakIdKeyDictionary
 from wavelet._utils._torch.interception import without_modes
 from wavelet.devices.allocator import MemoryReuse, install_from_environment
 from wavelet.model.compiling import has_compiled_parts
+from wavelet.tape import causes
 from wavelet.tape.entry.scopes import Claim
 from wavelet.tape.forward import ModelState
 from wavelet.tape.optimize import keep_patched, new_state
 from wavelet.tape.savings import Savings
 from wavelet.tape.switches import Switches
-
-_COMPILED = "the model is compiled"
 
 
 class Adopter:
@@ -28,17 +27,20 @@ class Adopter:
         self._reuse = MemoryReuse()
         keep_patched(self)
 
-    def claim(self, savings: Savings, module: nn.Module, marked: ModelState | None) -> Claim | None:
-        """With ``savings`` bound, this is a `Scope`. A marked model keeps the options that the user has given it."""
+    def claim(self, savings: Savings | None, module: nn.Module, marked: ModelState | None) -> Claim | None:
+        """With ``savings`` bound, this is a `Scope`. A marked model keeps the options that the user has given it.
+
+        With None, each model counts in its own state.
+        """
         if marked is not None:
-            return Claim(marked, savings)
+            return Claim(marked, savings or marked.savings)
         # A trace would record each look at a weight.
         if torch.jit.is_tracing():  # type: ignore[attr-defined, no-untyped-call]
             return None
         if module not in self._adopted:
             self._adopt(module)
         adopted = self._adopted[module]
-        return None if adopted is None else Claim(adopted[0], savings, adopted[1])
+        return None if adopted is None else Claim(adopted[0], savings or adopted[0].savings, adopted[1])
 
     def state_of(self, module: nn.Module) -> ModelState | None:
         """Return the state of a module that has been adopted."""
@@ -52,7 +54,7 @@ class Adopter:
             return
         state = new_state(model, self._switches)
         state.allows_programs = self._allows_programs
-        adopted = state, _COMPILED if has_compiled_parts(model) else ""
+        adopted = state, causes.COMPILED if has_compiled_parts(model) else ""
         for module in model.modules():
             self._adopted[module] = None if next(module.parameters(), None) is None else adopted
         with without_modes():  # a subclass may refuse the question

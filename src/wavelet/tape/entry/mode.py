@@ -12,6 +12,7 @@ from torch.overrides import TorchFunctionMode
 from wavelet._utils._torch.ambient import dynamo_callback, never_compiled, without_function_mode
 from wavelet._utils._torch.dropped_arguments import with_dropped_arguments
 from wavelet._utils._torch.lookups import AwaitsUpdate, finish_updates
+from wavelet.tape import arithmetic
 from wavelet.tape.forward import ForwardPass, here
 from wavelet.tape.images import dispatch as image_dispatch  # noqa: F401  (it does so for image tensors)
 from wavelet.tape.kernels import attention, dropout, packed_attention  # noqa: F401  (they register their handlers)
@@ -40,8 +41,13 @@ class ForwardMode(TorchFunctionMode):
                 if len(types) > 1:
                     finish_updates(args)
                     types = [other for other in types if not issubclass(other, AwaitsUpdate)]
-                return kind.__torch_function__(func, types, args, kwargs)
-        return self._forward.run(func, args, kwargs or {})
+                result = kind.__torch_function__(func, types, args, kwargs)
+                break
+        else:
+            result = self._forward.run(func, args, kwargs or {})
+        if func in arithmetic.PRODUCTS:
+            arithmetic.count(self._forward.savings, func, args, kwargs or {}, result)
+        return result
 
 
 def without_mode() -> AbstractContextManager[None]:

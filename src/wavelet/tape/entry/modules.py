@@ -1,6 +1,5 @@
 """Calls of modules: where an optimized forward begins, and the modules of libraries that count as one operator."""
 
-import copy
 import gc
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
@@ -10,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
+from torch.nn.utils import parametrize
 
 from wavelet._utils._torch.ambient import dynamo_callback, has_usual_dispatch, never_compiled, num_function_modes
 from wavelet._utils._torch.interception import (
@@ -21,6 +21,7 @@ from wavelet._utils._torch.interception import (
 from wavelet._utils._torch.modules import child_table, forward_hooks_of, has_any_hooks, is_cache, parameter_table
 from wavelet._utils._torch.replacements import replaced_operator
 from wavelet.batch import cost
+from wavelet.tape import causes
 from wavelet.tape.boundaries import types_in_hooks
 from wavelet.tape.entry.mode import inside, without_mode
 from wavelet.tape.entry.scopes import MARK, Claim, scope_of
@@ -56,19 +57,6 @@ _MAX_FEATURES = 1024
 """An input whose last dimension is longer, such as a waveform, counts as several tokens."""
 _OBJECTS_PER_COLLECTION = 100_000
 """More than the tape of a model with a hundred layers has."""
-
-_TOO_SMALL = "the model and the batch are too small to gain"
-_NOT_ON_CPU = "the model is not on the CPU"
-_NOT_ASKED = f"{_NOT_ON_CPU}, and a GPU needs skip=True or wavelet run --skip"
-_OBSERVED = "a mode, a transform or a tracer watches the operators"
-_GENERATES = "generation has many small forwards, which would lose time"
-_TURNED_OFF = "skipping is turned off"
-_CHECKPOINTED = "the model is checkpointed as a whole"
-_OFFLOADED = "hooks for saved tensors surround the model, as for offloading its activations"
-_SHOWS_ALL_TOKENS = "the model gets a cache or returns its attention weights"
-_SHARED = "several threads call the model"
-_PAUSED = "replays have paused the skipping"
-_NO_PADDING = "no padding was found"
 
 _Call = Callable[..., Any]
 
@@ -137,7 +125,8 @@ def _call_outermost(original: _Call, module: Any, claim: Claim, args: Any, kwarg
         forward.forget_masks()
         has_tokens = not all(tensor.dtype.is_floating_point for tensor in tensors)
         if not forward.has_lazy_layers and not is_passive and (has_tokens or forward.paused):
-            savings.unskipped[against_packing or (_PAUSED if forward.paused else _NO_PADDING)] += 1
+            cause = against_packing or forward.against_packing
+            savings.unskipped[cause or (causes.PAUSED if forward.paused else causes.NO_PADDING)] += 1
 
 
 def _may_be_repeated(module: nn.Module, obstacle: str) -> bool:
@@ -145,9 +134,9 @@ def _may_be_repeated(module: nn.Module, obstacle: str) -> bool:
 
     Within an engine's call, a mode is the engine's own. Its measurements must not change the masks of the step.
     """
-    if obstacle == _OBSERVED:
+    if obstacle == causes.OBSERVED:
         return here.scope is None or is_in_transform() or has_forward_derivatives()
-    return obstacle == _GENERATES and module.training
+    return obstacle == causes.GENERATES and module.training
 
 
 def _holds_texts(arguments: Sequence[Any]) -> bool:
@@ -167,14 +156,14 @@ def _returns_attention_weights(module: nn.Module, kwargs: Any) -> bool:
 def _obstacle(module: nn.Module, model: ModelState, large: list[Tensor], *, has_cache: bool) -> str:
     """Return why torch runs a call alone. The values of its inputs do not count, since dropout masks depend on this."""
     if not large:
-        return _TOO_SMALL
+        return causes.TOO_SMALL
     if not model.switches.skip and not any(tensor.is_cpu for tensor in large):  # the kernels are for the CPU
-        return _NOT_ASKED if model.switches.skip is None and large[0].is_cuda else _NOT_ON_CPU
+        return causes.NOT_ASKED if model.switches.skip is None and large[0].is_cuda else causes.NOT_ON_CPU
     if has_cache and not (module.training and torch.is_grad_enabled()):
-        return _GENERATES
+        return causes.GENERATES
     if name := replaced_operator():
         return f"the program has replaced {name}"
-    return "" if has_usual_dispatch() else _OBSERVED
+    return "" if has_usual_dispatch() else causes.OBSERVED
 
 
 def _gains_from_rules_on_gpu(model: ModelState, large: list[Tensor]) -> bool:
@@ -186,14 +175,14 @@ def _gains_from_rules_on_gpu(model: ModelState, large: list[Tensor]) -> bool:
 def _against_packing(model: ModelState, *, shows_all_tokens: bool) -> str:
     """Return why no layer of a forward may return a lazy tensor."""
     if model.switches.skip is False:
-        return _TURNED_OFF
+        return causes.TURNED_OFF
     if model.note_caller():  # a weight that a tape shares moves when it is written, perhaps while a thread reads it
-        return _SHARED
+        return causes.SHARED
     if has_users_saved_tensor_hooks():
-        return _OFFLOADED
+        return causes.OFFLOADED
     if saved_tensor_hooks() is not None or here.block is not None:  # a recomputation would not get the same hints
-        return _CHECKPOINTED
-    return _SHOWS_ALL_TOKENS if shows_all_tokens else ""
+        return causes.CHECKPOINTED
+    return causes.SHOWS_ALL_TOKENS if shows_all_tokens else ""
 
 
 @contextmanager
@@ -249,6 +238,8 @@ def _rule_for(kind: type) -> _Call:
         return _call_torchs_encoder
     if kind.__module__ == "transformers.activations" and kind.__name__ in WRITTEN_OUT_GELUS:
         return _call_gelu
+    if kind.__module__ == parametrize.__name__ and _rule_for(kind.__bases__[0]) is _call_experts:
+        return _call_experts
     # Transformers gives the experts of all its models one interface, whose decorator adds this method.
     if kind.__module__.startswith("transformers.") and hasattr(kind, "_apply_gate"):
         return _call_experts
@@ -266,6 +257,8 @@ def _is_unobserved(module: nn.Module) -> bool:
 
 def _call_sharded(original: _Call, module: nn.Module, args: Any, kwargs: Any) -> Any:
     """FSDP2 frees each weight after its use, which a tape would prevent."""
+    assert here.forward is not None
+    here.forward.against_packing = causes.SHARDED
     with inside(here.forward, may_pack=False):
         with without_mode():
             args, kwargs = unwrapped(args, kwargs, "a module that FSDP shards")
@@ -293,13 +286,28 @@ def _call_gelu(original: _Call, module: nn.Module, args: Any, kwargs: Any) -> An
 
 
 def _call_experts(original: _Call, module: nn.Module, args: Any, kwargs: Any) -> Any:
-    weights = parameter_table(module)
-    has_only_own_weights = len(list(module.parameters())) == len(weights) and next(module.buffers(), None) is None
     is_lazy = len(args) == 3 and not kwargs and any(type(arg) is LazyTensor for arg in args)
-    if not is_lazy or not has_only_own_weights or not _is_unobserved(module):
+    if not is_lazy or not _is_unobserved(module) or (bare := _with_own_weights(module)) is None:
         return original(module, *args, **kwargs)
     with without_mode():
-        return run_lazily(partial(run_experts, copy.copy(module)), (*args, *weights.values()), {}, run_experts)
+        return run_lazily(partial(run_experts, bare), (*args, *parameter_table(bare).values()), {}, run_experts)
+
+
+def _with_own_weights(experts: nn.Module) -> nn.Module | None:
+    """Return a shallow copy whose own table holds all the tensors that it reads, or None if that is impossible.
+
+    PEFT's LoRA parametrizes the weights for the length of a forward, in which it computes each of them once.
+    """
+    children = dict(child_table(experts))
+    parametrizations: Any = children.pop("parametrizations", {})
+    kinds = (type(step) for steps in parametrizations.values() for step in steps)
+    has_other_weights = any(list(child.parameters()) for child in children.values() if child is not None)
+    if has_other_weights or list(experts.buffers()) or not all(kind.__module__.startswith("peft.") for kind in kinds):
+        return None
+    weights = parameter_table(experts) | {name: getattr(experts, name) for name in parametrizations}
+    bare: nn.Module = object.__new__(parametrize.type_before_parametrizations(experts))
+    vars(bare).update(vars(experts), _modules=children, _parameters=weights)
+    return bare
 
 
 def run_experts(module: nn.Module, tokens: Tensor, chosen: Tensor, shares: Tensor, *weights: Tensor) -> Any:

@@ -106,7 +106,10 @@ class AttentionPlan:
         given = self.arguments
         scale = given.query.size(3) ** -0.5 if given.scale is None else given.scale
         scores_shape = given.query.size(0), given.query.size(1), given.query.size(2), given.key.size(2)
-        dropout = draw_attention_mask(self._forward, given.dropout_p, scores_shape) if given.dropout_p else Dropout()
+        dropout = Dropout()
+        if given.dropout_p:
+            dropout = draw_attention_mask(self._forward, given.dropout_p, scores_shape)
+            self._forward.savings.kernels["fast dropout"] += 1
         return Settings(native_attention() or PortableAttention(), ranges, scale, dropout)
 
     def run(self, heads: Sequence[Tensor], settings: Settings) -> Tensor:

@@ -4,10 +4,11 @@ from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from wavelet._utils._torch.ambient import Ambient
 from wavelet._utils._torch.autograd import StopRecomputationError
+from wavelet._utils._torch.tensors import is_ordinary_class
 from wavelet.tape.auditing.shadows import audit_entry
 from wavelet.tape.errors import AuditError, LazyTensorError
 from wavelet.tape.forward import ForwardPass, here
@@ -136,7 +137,7 @@ class OperatorCall:
         kind = type(value)
         if kind is LazyTensor:
             self.lazies.append(value)
-        elif kind is Tensor or kind is nn.Parameter:
+        elif kind is Tensor or is_ordinary_class(kind):
             if value.layout is not torch.strided or value.is_nested:
                 self.is_usual = False
         elif kind is not slice or not {type(value.start), type(value.stop), type(value.step)} <= CONSTANTS:

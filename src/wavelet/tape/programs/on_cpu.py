@@ -70,6 +70,7 @@ def run_on_cpu(
     outputs = packed.with_kernels(*rows, *weights, kernels)
     for key, layer in zip(layers, packed.layers, strict=True):
         call.count_layer(key, tokens.size, layer.work_per_token).add(tokens.count, are_all=True)
+    packed.count_attention(forward.savings, grid)
     if not is_recomputation:
         forward.savings.programs["packed"] += 1
     results: Sequence[Tensor] = call.result(packed.parts(outputs, tokens, grid))

@@ -148,6 +148,8 @@ class StackPass:
         call = OperatorCall(replay, tuple(lazies), {}, lazies[0].tape if lazies else here.tape or Tape(forward))
         work_per_token = sum(layer.work_per_token for layer in packed.layers)
         call.count_layer(place.layer, tokens.size, work_per_token).add(tokens.count, are_all=False)
+        if not forward.is_passive:  # or the products outside of the blocks would be missing
+            packed.count_attention(forward.savings, grid)
         if not lazies:
             aging.watch(call.tape)
             largest = max(range(len(weights)), key=lambda n: (weights[n].requires_grad, weights[n].numel()))

@@ -25,6 +25,7 @@ from wavelet.tape.programs.program import Body, Program, Replacing, examples_of
 from wavelet.tape.programs.refusals import NoProgramError
 from wavelet.tape.programs.rewriting import graph_for_gpu, graph_with_kernels, layer_arguments
 from wavelet.tape.recording.held import TensorMemo
+from wavelet.tape.savings import ATTENTION, Savings
 
 
 class AttentionSite(NamedTuple):
@@ -152,6 +153,14 @@ class PackedProgram:
                 shape = [sizes.get(size, size) for size in map(expression_of, example.shape)]
                 inputs.append(torch.rand(shape, generator=generator, device="cpu").to(device, example.dtype))
         return inputs
+
+    def count_attention(self, savings: Savings, grid: tuple[int, int]) -> None:
+        """Add the multiplications that the attention has on a dense batch of this shape."""
+        num_samples, length = grid
+        for site in self.attentions:
+            query, _, value = site.example[:3]
+            work_per_pair = int(query.size(1) * (query.size(3) + value.size(3)))
+            savings.other_multiplications[ATTENTION] += num_samples * length**2 * work_per_pair
 
     def parts(self, outputs: Sequence[Tensor], tokens: RealTokens, grid: tuple[int, int]) -> tuple[Packed, ...]:
         """Return the rows that a call has computed as the parts of lazy tensors."""

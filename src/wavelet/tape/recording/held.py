@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from wavelet._utils._torch.copy_on_write import address_of, lazy_clone, lazy_clones_on_gpu, storage_id_of
-from wavelet._utils._torch.tensors import base_of, version_of
+from wavelet._utils._torch.tensors import base_of, is_ordinary_class, version_of
 from wavelet.tape.errors import LazyTensorError
 
 SMALL = 4096
@@ -175,7 +175,7 @@ def _is_weight(tensor: Tensor) -> bool:
 
 
 def _copy_of(tensor: Tensor) -> Tensor | None:
-    if type(tensor) not in (Tensor, nn.Parameter):
+    if not is_ordinary_class(type(tensor)):
         return None
     # Comparing with a real copy would wait for a GPU, however small it is.
     if (tensor.numel() > SMALL or (tensor.is_cuda and tensor.is_floating_point())) and _is_weight(tensor):

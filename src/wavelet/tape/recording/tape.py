@@ -17,7 +17,6 @@ from wavelet.tape.lazy.rows import LOCK
 from wavelet.tape.operators.arguments import map_arguments
 from wavelet.tape.recording.held import SMALL, HeldTensor, LateOperands, hold_shared
 from wavelet.tape.recording.layer_count import LayerCount
-from wavelet.tape.savings import ReplayCause
 
 
 class Cell:
@@ -130,7 +129,7 @@ class Tape:
         for layer in self.layers:
             layer.add_replay(pauses=not self.is_recomputation)
         if not self.is_recomputation:
-            self.forward.savings.replays[ReplayCause.of(cause)] += 1
+            self.forward.savings.count_replay(cause)
 
     def _forget(self) -> None:
         self.layers = []

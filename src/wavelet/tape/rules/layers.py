@@ -9,6 +9,8 @@ from torch.nn import functional as F
 
 from wavelet._utils._torch.ambient import is_in_function
 from wavelet._utils._torch.interception import saved_tensor_hooks
+from wavelet._utils._torch.tensors import is_ordinary_class
+from wavelet.tape import causes
 from wavelet.tape.forward import ForwardPass, handles, here
 from wavelet.tape.hints.learning import layer_of
 from wavelet.tape.kernels.products import multiply, multiply_rows
@@ -124,6 +126,8 @@ def begin_packing(
     call = OperatorCall(func, args, kwargs, here.tape or Tape(forward))
     answer = call.answer(rules if call.is_usual or func not in RULES else ())
     if answer is None:
+        if not is_ordinary_class(type(weight)):
+            forward.against_packing = causes.SUBCLASSED
         return None
     if here.block is not None:
         here.tape = call.tape

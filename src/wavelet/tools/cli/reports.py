@@ -66,7 +66,7 @@ def page_of_run(
         batch: One of the job's batches, on which the comparisons are measured.
         run: The run's speed, losses and schedule. If ``run.is_replayed``, the plan and the timeline come from a copy
             that ran afterwards.
-        compares: Whether to add other plans, which are measured on copies of the model or predicted.
+        compares: Whether to add other plans, which are measured on copies of the weights or predicted.
     """
     found, sentences = plan.profile, [f"Schedule: {run.schedule}."]
     if plan.update == "synchronous" and run.schedule.waves == 1 and is_serial(spans):  # though the plan allows more

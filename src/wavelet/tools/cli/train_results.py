@@ -36,7 +36,7 @@ _BRIEFLY = "--brief-report leaves that out."
 _STEPS_OF_A_REPORT = (100, 400)
 """The range of a report's cost on MiniLM, in steady training steps.
 
-The model's copies train about 60 batches, and a copy with a budget is measured first.
+Copies of the weights train about 60 batches, and a plan with a budget is measured first.
 """
 
 
@@ -81,12 +81,12 @@ def draw(
         seconds_per_batch = job.samples_per_batch * num_ranks() / fields["steady_samples_per_second"]
         least, most = (math.ceil(steps * seconds_per_batch) for steps in _STEPS_OF_A_REPORT)
         duration = f"roughly {least:,} to {most:,} s" if least > 1 else "some seconds"
-        tell(f"For the report, copies of the model are measured now, which takes {duration}. {_BRIEFLY}")
+        tell(f"For the report, other plans are measured now, which takes {duration}. {_BRIEFLY}")
     if plan is None and schedule:
         try:
             plan, spans = replay(job, batch, schedule, engine.update, engine.accumulate)
         except ValueError as error:
-            raise CommandError(f"a copy of the model could not be recorded ({error}): give --budget 2x") from error
+            raise CommandError(f"no timeline could be recorded after the run ({error}): give --budget 2x") from error
         tell("The timeline shows a copy that repeated one batch after the run; with --budget it shows the run itself.")
         if schedule.overlap == "exchange":
             tell("Unlike the run, that copy had staggered waves, and no fast path.")

@@ -1,11 +1,11 @@
 """Describes a batch whose code has run once, on optimized models."""
 
+from wavelet.tape.causes import AGAINST_REPLAYS
 from wavelet.tape.savings import Savings
 from wavelet.waves.schedules.optimizations import Optimization
 from wavelet.waves.schedules.schedule import Schedule
 
 _NO_MODEL = "no model was called outside of compiled code, an engine or another optimized forward"
-_AGAINST_REPLAYS = "If that line need not read the padding, select the real tokens first."
 
 
 def whole_batch(savings: Savings) -> Schedule:
@@ -19,7 +19,7 @@ def whole_batch(savings: Savings) -> Schedule:
     reason = "; ".join(causes)
     listed = [Optimization(name, is_on=True) for name in savings.kernels]
     if skips or reason:
-        remedy = _AGAINST_REPLAYS if savings.replays else ""
+        remedy = AGAINST_REPLAYS if savings.replays else ""
         listed.insert(0, Optimization("skipping", True) if skips else Optimization("skipping", False, reason, remedy))
     return Schedule(
         "serial",
