@@ -54,6 +54,17 @@ def test_all_products_are_counted_as_by_torch(name):
     assert f"counting {kind} (" in str(savings)
 
 
+def test_an_operand_that_is_no_tensor_is_not_counted():
+    class Doubling:
+        @classmethod
+        def __torch_function__(cls, func, types, args=(), kwargs=None):
+            return 2 * args[0]
+
+    model = wavelet.optimize(Calling(lambda x: F.conv1d(x, Doubling()) - 2 * x))
+    assert not model(torch.ones(4, 5, 6)).any()
+    assert not wavelet.savings(model).other_multiplications
+
+
 def test_a_recurrent_layer_keeps_the_share_of_all_products_high():
     class Tagger(nn.Module):
         def __init__(self):

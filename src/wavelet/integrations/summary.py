@@ -134,9 +134,10 @@ class ExitSummary:
 
     def _lines(self) -> Iterator[str]:
         yield from self._batches.lines()
-        by_trainers = [] if self._evaluated is None else [{_OF_TRAINER: self._evaluated}]
-        training = _by_model(self._watched["training"])
-        evaluation = _by_model([*self._watched["evaluation"], *by_trainers])
+        training, evaluation = _by_model(self._watched["training"]), _by_model(self._watched["evaluation"])
+        if self._evaluated is not None:
+            names = training.keys() | evaluation.keys()
+            evaluation = _by_model([evaluation, {names.pop() if len(names) == 1 else _OF_TRAINER: self._evaluated}])
         has_names = len(training.keys() | evaluation.keys()) > 1
         for activity, models in ("training", training), ("evaluation", evaluation):
             if models:

@@ -21,8 +21,10 @@ def count(savings: Savings, func: Any, args: tuple[Any, ...], kwargs: dict[str, 
     """Add the work of one of the `PRODUCTS`, which has returned this result."""
     kind, multiplications = PRODUCTS[func]
     results, operands = find_arguments(result, Tensor), find_arguments((args, kwargs), Tensor)
+    if not results or len(operands) < 2:  # an object of the user's may stand for a tensor
+        return
     with without_modes():  # a weight that waits for its update need not do so for its shape
-        if results and not any(tensor.is_nested for tensor in operands):
+        if not any(tensor.is_nested for tensor in operands):
             work = multiplications(results[0], operands, args)
             savings.other_multiplications.update({kind: work} if work else {})
 
@@ -60,7 +62,7 @@ def _einsum(result: Tensor, operands: list[Tensor], args: tuple[Any, ...]) -> in
     sizes = dict(zip(before, operands[0].shape, strict=False))
     sizes |= zip(reversed(after), reversed(operands[0].shape), strict=False)
     summed = (size for letter, size in sizes.items() if inputs.count(letter) > 1 and letter not in output)
-    return math.prod(result.shape) * math.prod(summed) if len(operands) > 1 else 0
+    return math.prod(result.shape) * math.prod(summed)
 
 
 def _table(kind: str, multiplications: _Count, owner: Any, names: str) -> dict[Any, tuple[str, _Count]]:

@@ -31,9 +31,10 @@ def _noticing(original: Callable[[Any], int]) -> Callable[[Any], int]:
         address = original(owner)
         caller = sys._getframe().f_back
         if caller is None or caller.f_globals.get("__name__", "").partition(".")[0] not in _PASSING_READERS:
-            if type(owner) is UntypedStorage:
+            kind: type = type(owner)
+            if kind is UntypedStorage:
                 _known_storages.add(owner)
-            elif is_ordinary_class(type(owner)) and owner.layout is torch.strided:
+            elif is_ordinary_class(kind) and owner.layout is torch.strided:
                 _known_storages.add(owner.untyped_storage())
         return address
 

@@ -3,11 +3,11 @@
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
-from weakref import WeakKeyDictionary
 
 import torch
 from torch import nn
 from torch.optim import Optimizer
+from torch.utils.weak import WeakIdKeyDictionary
 
 from wavelet._utils._torch.modules import parameter_table
 from wavelet._utils._torch.optimizers import add_step_listener, remove_step_listener
@@ -48,7 +48,7 @@ class ScriptModels:
         self._switches = switches
         self._training: defaultdict[str, Savings] = defaultdict(Savings)  # by the model's name
         self._evaluation: defaultdict[str, Savings] = defaultdict(Savings)
-        self._names: WeakKeyDictionary[ModelState, str] = WeakKeyDictionary()
+        self._names = WeakIdKeyDictionary()  # of each module with weights, the name of its model
         self._before_last_step = Savings()
         self._has_stepped = False
         self._adopter: Adopter | None = None
@@ -83,7 +83,7 @@ class ScriptModels:
         if claim is None:
             return None
         counts = self._training if is_training else self._evaluation
-        claim = claim._replace(savings=counts[self._name_of(claim.model, module)])
+        claim = claim._replace(savings=counts[self._name_of(module)])
         if not is_training:
             return claim if self._has_fast_evaluation else claim._replace(obstacle=_NOT_WANTED)
         if torch.is_grad_enabled():
@@ -92,12 +92,20 @@ class ScriptModels:
             self._before_last_step, self._has_stepped = sum(list(self._training.values()), Savings()), False
         return claim
 
-    def _name_of(self, model: ModelState, module: nn.Module) -> str:
-        """Models that one line calls first share a name, so a script that makes them in a loop has a short summary."""
-        if model not in self._names:
-            line = users_line()
-            self._names[model] = type(module).__name__ + (f", first called at {line}" if line else "")
-        return self._names[model]
+    def _name_of(self, module: nn.Module) -> str:
+        """Name a model by its class and its first caller, so that those which a loop makes share a part of the summary.
+
+        A wrapper around a model that was called before keeps that model's name.
+        """
+        if module not in self._names:
+            parts = [part for part in module.modules() if next(part.parameters(), None) is not None]
+            model = module.module if isinstance(module, nn.parallel.DistributedDataParallel) else module
+            new_name = type(model).__name__ + (f", first called at {line}" if (line := users_line()) else "")
+            name = next((self._names[part] for part in parts if part in self._names), new_name)
+            for part in module, *parts:
+                self._names.setdefault(part, name)
+        known: str = self._names[module]
+        return known
 
     def _note_step(self, _optimizer: Optimizer, _has_closure: bool) -> None:
         self._has_stepped = True

@@ -134,7 +134,7 @@ class OperatorCall:
         self._append(entry, self.args[:1])
 
     def _examine(self, value: Any) -> Any:
-        kind = type(value)
+        kind: type = type(value)
         if kind is LazyTensor:
             self.lazies.append(value)
         elif kind is Tensor or is_ordinary_class(kind):
