@@ -116,9 +116,9 @@ def is_ordinary_class(kind: type) -> bool:
 def is_plain_memory(tensor: Tensor) -> bool:
     """Return whether C code finds a CPU tensor's values at its address and strides.
 
-    It does not for most subclasses, inside ``torch.vmap``, or where torch only notes that they are zero or negated.
+    It does not for a subclass, inside ``torch.vmap``, or where torch only notes that the values are zero or negated.
     """
-    is_dense = is_ordinary_class(type(tensor)) and tensor.layout == torch.strided and not tensor.is_nested
+    is_dense = type(tensor) in (Tensor, torch.nn.Parameter) and tensor.layout == torch.strided and not tensor.is_nested
     return is_dense and tensor.is_cpu and has_storage(tensor) and not (tensor._is_zerotensor() or tensor.is_neg())
 
 
