@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable
+from operator import attrgetter
 from typing import Any
 
 import torch
@@ -13,6 +14,10 @@ from wavelet.tape.lazy.tensor import LazyTensor
 from wavelet.tape.operators.arguments import find_arguments
 from wavelet.tape.savings import ATTENTION, Savings
 
+_IS_NESTED = attrgetter("is_nested")
+_RECURRENT = "recurrent layers"
+"""Their states and weights may come in lists."""
+
 _Count = Callable[[Tensor, list[Tensor], tuple[Any, ...]], int]
 """Takes an operator's first result, the tensors among its arguments, and the positional arguments."""
 
@@ -20,13 +25,13 @@ _Count = Callable[[Tensor, list[Tensor], tuple[Any, ...]], int]
 def count(savings: Savings, func: Any, args: tuple[Any, ...], kwargs: dict[str, Any], result: Any) -> None:
     """Add the work of one of the `PRODUCTS`, which has returned this result."""
     kind, multiplications = PRODUCTS[func]
-    results, operands = find_arguments(result, Tensor), find_arguments((args, kwargs), Tensor)
-    if not results or len(operands) < 2:  # an object of the user's may stand for a tensor
-        return
+    first = result[0] if type(result) is tuple else result
+    operands = [value for value in (*args, *kwargs.values()) if isinstance(value, Tensor)]
+    has_all_operands = len(operands) >= (1 if kind == _RECURRENT else 2)  # a user's object may stand for a tensor
     with without_modes():  # a weight that waits for its update need not do so for its shape
-        if not any(tensor.is_nested for tensor in operands):
-            work = multiplications(results[0], operands, args)
-            savings.other_multiplications.update({kind: work} if work else {})
+        is_dense = isinstance(first, Tensor) and not any(map(_IS_NESTED, (first, *operands)))
+        if is_dense and has_all_operands and (work := multiplications(first, operands, args)):
+            savings.other_multiplications[kind] += work
 
 
 def _attention(result: Tensor, operands: list[Tensor], _: tuple[Any, ...]) -> int:
@@ -73,8 +78,8 @@ PRODUCTS = {
     **_table(ATTENTION, _attention, F, "scaled_dot_product_attention"),
     **_table("convolutions", _convolution, F, "conv1d conv2d conv3d"),
     **_table("convolutions", _transposed_convolution, F, "conv_transpose1d conv_transpose2d conv_transpose3d"),
-    **_table("recurrent layers", _recurrence, torch, "lstm gru rnn_tanh rnn_relu"),
-    **_table("recurrent layers", _recurrence, torch, "lstm_cell gru_cell rnn_tanh_cell rnn_relu_cell"),
+    **_table(_RECURRENT, _recurrence, torch, "lstm gru rnn_tanh rnn_relu"),
+    **_table(_RECURRENT, _recurrence, torch, "lstm_cell gru_cell rnn_tanh_cell rnn_relu_cell"),
     **_table("other products", _matrix_product, torch, "matmul mm bmm baddbmm"),
     **_table("other products", _matrix_product, Tensor, "matmul mm bmm baddbmm __matmul__"),
     **_table("other products", _einsum, torch, "einsum"),
