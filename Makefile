@@ -132,8 +132,8 @@ check: .venv/ready  ## style and strict types
 	$(BIN)/ruff format --check .
 	MYPY_NUM_WORKERS=2 $(BIN)/mypy
 
-bench: .venv/ready  ## the five jobs against the plain loop and DDP, both allocators
-	$(BIN)/wavelet bench char-lstm char-gpt digits-cnn digits-mobile mlp-small-ops --against plain,ddp
+bench: .venv/ready  ## the five small jobs against the plain loops
+	$(BIN)/wavelet bench char-lstm char-gpt digits-cnn digits-mobile mlp-small-ops
 
 bench-all: .venv/ready  ## the benchmarks page, resuming: DATA=DIR [SECTIONS="text images"] [AGAIN=1]; without DATA, a list
 	$(BIN)/python benchmarks/sections.py "$(DATA)" $(SECTIONS) $(if $(AGAIN),--again)

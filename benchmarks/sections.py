@@ -81,8 +81,9 @@ SECTIONS = {
     "failures-silent": "benchmarks/multi_rank/failures/run.py --cases stop cut",
     "asynchronous-paired": "benchmarks/papers/asynchronous/run.py DATA",
     "asynchronous-losses": (
-        "-m wavelet bench minilm --data DATA --against plain --no-compile --allocators pool --batch-size 8 "
-        "--learning-rate 2e-4 --steps 60 --rounds 2 --json benchmarks/papers/asynchronous/results.json --force"
+        "-m wavelet bench minilm --data DATA --rows default --update predicted --update neighbour --update delayed "
+        "--batch-size 8 --learning-rate 2e-4 --steps 58 --rounds 1 "
+        "--json benchmarks/papers/asynchronous/results.json --force"
     ),
 }
 """Python's arguments for each section. benchmarks/README.md names those that take over ten minutes on two cores."""

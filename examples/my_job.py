@@ -1,7 +1,7 @@
 """A job file: all that the command line needs to train a model of your own, and to compare ways to train it.
 
     wavelet train examples/my_job.py --epochs 2
-    wavelet bench examples/my_job.py --against plain
+    wavelet bench examples/my_job.py --rows tuned,default
 
 The command line calls ``job()``. Where it takes ``seed`` or ``batch_size``, ``--seed`` and ``--batch-size`` reach it.
 """

@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 
 import torch
 
+from wavelet._utils.turns import speedups
 from wavelet.tools.bench.paired.named_loops import LOOPS
 from wavelet.tools.bench.scripts import print_markdown, spread
-from wavelet.tools.bench.turns import speedups
 
 DEFAULT, AS_WRITTEN = "Wavelet", "As written"
 AUTOCAST = "Autocast alone"

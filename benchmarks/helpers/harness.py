@@ -17,13 +17,14 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 
+from wavelet._utils.turns import RunFailed
 from wavelet.devices.allocator import VARIABLE, allocator_in_use, install_pool
 from wavelet.jobs import FineTuning, load
 from wavelet.jobs.suite import data_file
 from wavelet.tools.bench import worker
 from wavelet.tools.bench.bf16 import is_bf16_fast
 from wavelet.tools.bench.hosts import Hosts, why_not
-from wavelet.tools.bench.launch import Launch, RunFailed, Workers
+from wavelet.tools.bench.launch import Launch, Workers
 from wavelet.tools.bench.provenance import provenance
 from wavelet.tools.report.outputfile import JsonFile
 

@@ -12,9 +12,9 @@ from typing import Any
 
 import transformers
 
+from wavelet._utils.turns import take_turns
 from wavelet.jobs.loops import Loop
 from wavelet.tools.bench.launch import Workers, pause
-from wavelet.tools.bench.turns import take_turns
 from wavelet.tools.report.machine import peak_resident_bytes
 
 from . import harness

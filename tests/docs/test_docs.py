@@ -193,17 +193,9 @@ def test_the_job_file_trains_and_its_fields_are_documented(tmp_path):
 
 
 def test_fields_of_a_bench_are_documented():
-    from dataclasses import fields
+    from wavelet.tools.bench.paired.summary import GAINS, JobSummary
 
-    from wavelet.tools.bench.rounds import Failure, Measurement
-    from wavelet.tools.bench.systems import System
-    from wavelet.tools.bench.verdict import DeviceVerdict, RankVerdict, SystemRow
-
-    names = {
-        field.name
-        for kind in (Measurement, Failure, SystemRow, DeviceVerdict, RankVerdict, System)
-        for field in fields(kind)
-    }
+    names = {*JobSummary.__annotations__, *GAINS}
     assert not [field for field in names if f"`{field}`" not in JOBS_PAGE]
 
 

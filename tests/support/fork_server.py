@@ -29,7 +29,7 @@ from huggingface_hub import constants
 import wavelet.tools.cli.app  # noqa: F401
 
 # The package and the commands import these only when they need them.
-for name in ("bench_paired", "bench_paper", "bench_systems", "diagnoses", "saving", "simulation", "train_results"):
+for name in ("bench_paired", "bench_paper", "diagnoses", "saving", "simulation", "train_results"):
     importlib.import_module(f"wavelet.tools.cli.{name}")
 
 from . import models  # noqa: F401

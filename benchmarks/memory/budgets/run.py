@@ -26,6 +26,7 @@ import numpy
 import torch
 
 import wavelet
+from wavelet._utils.turns import Spread, speedups, take_turns
 from wavelet.devices import allocator
 from wavelet.jobs import FineTuning, load
 from wavelet.jobs.data.examples import Examples
@@ -33,7 +34,6 @@ from wavelet.jobs.pretrained import text_job
 from wavelet.jobs.suite import JOBS
 from wavelet.tools.bench import scripts
 from wavelet.tools.bench.launch import Workers, pause
-from wavelet.tools.bench.turns import Spread, speedups, take_turns
 from wavelet.tools.report.machine import peak_resident_bytes
 
 sys.path.insert(0, str(Path(__file__).parents[2]))

@@ -27,9 +27,9 @@ from torch.distributed.pipelining import PipelineStage, Schedule1F1B, ScheduleGP
 from torch.nn import functional as F
 
 import wavelet
+from wavelet._utils.turns import speedups, take_turns
 from wavelet.devices import allocator, bytes_of, local
 from wavelet.tools.bench import scripts
-from wavelet.tools.bench.turns import speedups, take_turns
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 

@@ -20,11 +20,11 @@ from pathlib import Path
 import torch
 
 import wavelet
+from wavelet._utils.turns import speedups, take_turns
 from wavelet.jobs import FineTuning, load
 from wavelet.jobs.catalogue import BENCHMARK, JOBS
 from wavelet.tools.bench.launch import Workers, pause
 from wavelet.tools.bench.scripts import print_markdown, spread
-from wavelet.tools.bench.turns import speedups, take_turns
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 

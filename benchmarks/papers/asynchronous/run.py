@@ -18,11 +18,11 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from helpers import harness
 from helpers.two_ranks import fresh
 from wavelet import Wavelet
+from wavelet._utils.turns import speedups, take_turns
 from wavelet.devices.allocator import install_pool
 from wavelet.jobs import FineTuning, load
 from wavelet.jobs.position import LoaderPosition
 from wavelet.tools.bench.scripts import print_markdown, spread
-from wavelet.tools.bench.turns import speedups, take_turns
 
 RULES = "synchronous", "neighbour", "delayed", "predicted"
 NUM_THREADS = torch.get_num_threads()

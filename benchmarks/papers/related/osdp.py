@@ -12,11 +12,11 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import fully_shard
 
 import wavelet
+from wavelet._utils.turns import speedups, take_turns
 from wavelet.devices.allocator import pool_stats, reset_peak
 from wavelet.planning import ShardingPlan, plan_sharding, shard
 from wavelet.planning.simulation.cluster import Link
 from wavelet.tools.bench import scripts
-from wavelet.tools.bench.turns import speedups, take_turns
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # The hosts load this file by its path.
 

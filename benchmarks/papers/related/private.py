@@ -7,9 +7,9 @@ import torch
 
 from papers.related.ranks import call_on_ranks, epoch_batches, own_share, train
 from papers.related.texts import Dataset, Vectors, read_vectors
+from wavelet._utils.turns import take_turns
 from wavelet.exchange import PrivateGossip
 from wavelet.tools.bench import scripts
-from wavelet.tools.bench.turns import take_turns
 
 TOPIC = "card"
 """The classifier tells whether the name of a text's intent has this word. All 77 intents need too many weights."""

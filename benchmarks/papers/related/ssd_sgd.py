@@ -5,9 +5,9 @@ from typing import Any
 
 from papers.related.ranks import MOMENTUM, call_on_ranks, epoch_batches, outcome_cells, own_share, train
 from papers.related.texts import Dataset, read_vectors
+from wavelet._utils.turns import take_turns
 from wavelet.exchange import SSDSGD, LocalSGD
 from wavelet.tools.bench import scripts
-from wavelet.tools.bench.turns import take_turns
 
 PERIOD = 5
 """This is the default of SSDSGD. Its default warm-up would outlast the epoch, so there is none."""

@@ -11,9 +11,9 @@ import torch.multiprocessing as mp
 
 from papers.related.ranks import call_on_ranks, epoch_batches, outcome_cells, own_share, train
 from papers.related.texts import Dataset, Vectors, read_vectors
+from wavelet._utils.turns import speedups, take_turns
 from wavelet.exchange.parsing import complete_choice_of
 from wavelet.tools.bench import scripts
-from wavelet.tools.bench.turns import speedups, take_turns
 
 STEP_SECONDS = 0.005
 """A fast rank sleeps so long in each step. That is several times its computation, so two cores suffice."""

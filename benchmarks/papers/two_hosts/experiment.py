@@ -13,11 +13,11 @@ from papers.two_hosts import timeline
 from papers.two_hosts.link import AdjustableLink
 from papers.two_hosts.models import training_of
 from papers.two_hosts.systems import Accumulating, groups_for, measure_turn, step_trimmed
+from wavelet._utils.turns import take_turns
 from wavelet.devices.allocator import give_back
 from wavelet.planning.simulation.recorder import Recorder
 from wavelet.tools.bench.ddp import DdpLoop
 from wavelet.tools.bench.scripts import gather
-from wavelet.tools.bench.turns import take_turns
 from wavelet.tools.bench.two_ranks.link import all_reduce_seconds
 from wavelet.tools.bench.two_ranks.systems import ENGINE_OPTIONS, NUM_WARM_UP, RankSystem, RankTraining, tune
 from wavelet.tools.cli.advise_ranks import measure_cluster

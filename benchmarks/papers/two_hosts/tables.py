@@ -3,8 +3,8 @@
 from statistics import geometric_mean, median
 from typing import Any
 
+from wavelet._utils.turns import speedups
 from wavelet.tools.bench.scripts import print_markdown, spread
-from wavelet.tools.bench.turns import speedups
 
 Case = dict[str, Any]
 LINKS = "unlimited", "limited"

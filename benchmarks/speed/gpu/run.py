@@ -24,11 +24,11 @@ from torch import Tensor, nn
 
 import wavelet
 from wavelet._utils._torch.tensors import relative_error
+from wavelet._utils.turns import RunFailed, speedups, take_turns
 from wavelet.devices import move
 from wavelet.tape.programs.stacks import as_long_run
-from wavelet.tools.bench.launch import RunFailed, Workers, pause
+from wavelet.tools.bench.launch import Workers, pause
 from wavelet.tools.bench.scripts import print_markdown, spread
-from wavelet.tools.bench.turns import speedups, take_turns
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 

@@ -18,11 +18,11 @@ from unittest import mock
 import torch
 
 import wavelet
+from wavelet._utils.turns import speedups, take_turns
 from wavelet.devices.allocator import install_pool
 from wavelet.devices.convolutional import algorithms
 from wavelet.tape.images import convolution, normalization, pooling
 from wavelet.tools.bench.scripts import print_markdown, spread
-from wavelet.tools.bench.turns import speedups, take_turns
 from wavelet.tools.report.meters import added_bytes, seconds_of
 
 sys.path.insert(0, str(Path(__file__).parents[2]))

@@ -21,8 +21,8 @@ from typing import Any
 
 import transformers
 
+from wavelet._utils.turns import speedups, take_turns
 from wavelet.tools.bench.scripts import print_markdown, spread
-from wavelet.tools.bench.turns import speedups, take_turns
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 

@@ -19,9 +19,9 @@ from typing import Any
 
 from huggingface_hub import snapshot_download
 
+from wavelet._utils.turns import speedups, take_turns
 from wavelet.tools.bench.bf16 import is_bf16_fast
 from wavelet.tools.bench.scripts import print_markdown, spread
-from wavelet.tools.bench.turns import speedups, take_turns
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 

@@ -16,6 +16,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from wavelet._utils.text.warnings import BudgetWarning, ScheduleWarning, TrainingWarning, warn
+from wavelet._utils.turns import Spread, take_turns
 from wavelet.batch.samples import Part, Samples
 from wavelet.devices import make_device, move
 from wavelet.devices.device import RandomState
@@ -106,13 +107,14 @@ def compare(
         seconds: The minimum duration of one round of one system.
         on_round: Called after each round of each system.
     """
-    rates: dict[Any, list[float]] = {name: [] for name in systems}
-    for _ in range(ROUNDS):
-        for name, make in systems.items():
-            with trial(model, optimizer) as own, make(model, own) as loop:
-                rates[name].append(_rate(loop, batches, seconds))
-            on_round()
-    return {name: sorted(round_rates)[ROUNDS // 2] for name, round_rates in rates.items()}
+
+    def measure(name: Any, _round: int) -> float:
+        with trial(model, optimizer) as own, systems[name](model, own) as loop:
+            rate = _rate(loop, batches, seconds)
+        on_round()
+        return rate
+
+    return {name: Spread.of(rates).median for name, rates in take_turns(systems, ROUNDS, measure).items()}
 
 
 def _rate(loop: Any, batches: Sequence[Any], seconds: float) -> float:

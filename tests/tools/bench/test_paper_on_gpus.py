@@ -17,7 +17,7 @@ from torch import nn
 from tests.emulated_cuda.api import PROPERTIES
 from tests.emulated_cuda.worker import on_cuda
 from tests.support.on_gpu import CUDA
-from wavelet.tools.bench.launch import RunFailed
+from wavelet._utils.turns import RunFailed
 from wavelet.tools.bench.paper import data_parallel, measuring, models, sizing
 from wavelet.tools.bench.paper.task import measure_task
 from wavelet.tools.cli import bench_paper

@@ -1,4 +1,4 @@
-"""`wavelet bench`: tables, verdict and results; what it refuses."""
+"""`wavelet bench`: its tables and results, and what it refuses."""
 
 import json
 from pathlib import Path
@@ -7,46 +7,32 @@ import pytest
 from scipy.stats import binomtest
 
 from wavelet.jobs import load
+from wavelet.tools.bench.hosts import why_not
 from wavelet.tools.cli.bench_paired import describe_chance
 
 from .conftest import write_job
 
 
-@pytest.mark.distributed
-def test_everything_but_compiled(here, tiny, tmp_path):
-    code, printed = here("bench", tiny, "--steps", 5, "--rounds", 1, "--no-compile", "--update", "neighbour",
-                         "--allocators", "glibc", "--json", "out.json")  # fmt: skip
-    assert (code, printed.err) == (0, "")
-    assert "tiny under glibc: 6 batches, 1 round" in printed.out
-    assert "Wavelet neighbour: " in printed.out
-    assert max(map(len, printed.out.splitlines())) <= 80
+def test_update_rules_get_rows_and_a_validation_loss(here, tiny, tmp_path):
+    rules = "--update", "neighbour", "--update", "delayed", "--waves", 3
+    code, printed = here("bench", tiny, "--steps", 6, "--rounds", 1, *rules, "--json", "out.json")
+    assert code == 0
+    assert "tiny.py: 1 × 6 batches" in printed.out.replace("\n", "")
+    assert "Wavelet neighbour" in printed.out.partition("Loss on the same batches")[2]
     document = json.loads((tmp_path / "out.json").read_text())
-    assert document.keys() == {
-        *("schema_version", "command", "command_line", "machine", "versions", "options"),
-        *("measurements", "failures", "rows", "verdicts", "geometric_means"),
-    }
-    assert document["command_line"].startswith("wavelet bench ")
-    assert document["failures"] == []
-    runs = {run["system"]["name"]: run for run in document["measurements"]}
-    assert list(runs) == document["options"]["systems"]
-    assert {"plain, 1 thread", "Wavelet neighbour", "DDP", "Wavelet, one wave"} <= set(runs)
-    assert {run["samples"] for run in runs.values()} == {48}
-    one_wave, plain = runs["Wavelet, one wave"], runs["plain, 1 thread"]
-    assert one_wave["validation_loss"] == pytest.approx(plain["validation_loss"])
-    assert runs["ceiling: 2 × plain"]["validation_loss"] is None
-    assert runs["DDP"]["validation_loss"] is not None
-    assert runs["DDP"]["peak_resident_bytes"] > 1.5 * plain["peak_resident_bytes"]
-    (verdict,) = document["verdicts"]
-    assert verdict["best_rule"] == "neighbour"
-    assert verdict["compiling_helps"] is None
+    assert document.keys() == {"schema_version", "command", "command_line", "machine", "versions", "paired", "means"}
+    rows = document["paired"][0]["rows"]
+    assert list(rows) == ["written", "tuned", "default", "neighbour", "delayed"]
+    assert "3 waves" in rows["neighbour"]["schedule"]
+    losses = {name: row["validation_loss"] for name, row in rows.items()}
+    assert losses["default"] == pytest.approx(losses["written"]) != losses["neighbour"]
 
 
 def test_demo(here, tiny):
-    code, printed = here("bench", tiny, "--against", "plain", "--demo", "--rounds", 1, "--seconds", 0.1)
+    code, printed = here("bench", tiny, "--demo", "--rounds", 1, "--steps", 2)
     assert code == 0
-    assert printed.err == "The first step is done.\n"
-    assert "Wavelet synchronous" in printed.out
-    assert "DDP" not in printed.out
+    assert "Wavelet" in printed.out.partition("Loss on the same batches")[2]
+    assert "tuned" not in printed.out
 
 
 def test_the_paired_demo_shows_its_progress_without_a_terminal(here, tiny):
@@ -90,11 +76,9 @@ def test_a_job_that_only_fails_while_training(wavelet, tmp_path):
     ("arguments", "sentence"),
     [
         (["char-lstn"], "did you mean char-lstm?"),
-        (["{tiny}", "--against", "plain,horovod"], "'horovod' is not one of plain, ddp"),
+        (["{tiny}", "--rows", "default,horovod"], "'horovod' is not one of written, tuned"),
         (["{tiny}", "--waves", "1"], "--waves"),
         (["{tiny}", "--rounds", "0"], "--rounds"),
-        (["{tiny}", "--steps", "4", "--seconds", "2"], "--steps or --seconds, not both"),
-        (["{tiny}", "--allocators", "hoard"], "'hoard' is not one of"),
         (["{tiny}", "--json", "missing/out.json"], "there is no folder missing"),
         ([], "JOB"),
     ],
@@ -115,12 +99,13 @@ def test_refusals(tiny, tmp_path, monkeypatch, capsys, arguments, sentence):
     [
         (["--rate", "500mbit"], "--rate limits the bandwidth between ranks: give --ranks too"),
         (["--ranks", "1"], "--ranks"),
-        (["--ranks", "2", "--waves", "2", "--demo"], "--waves, --demo cannot be combined with --ranks"),
+        (["--ranks", "2", "--compile", "--demo"], "--compile, --demo cannot be combined with --ranks"),
         (["--ranks", "2", "--rate", "fast"], "the bandwidth 'fast' makes no sense"),
         (["--ranks", "2", "--rate", "1gbit"], "not available here: it is Tuesday"),
         (["--exchange", "LocalSGD(8)"], "--exchange compares distributed strategies: give --ranks too"),
         (["--ranks", "2", "--exchange", "LokalSGD(8)"], "LokalSGD(8) is not known: give one of AllReduce, Bias"),
-        (["--ranks", "2", "--exchange", "AllReduce()"], "AllReduce() has no period: give one of updates"),
+        (["--ranks", "2", "--exchange", "LocalSGD(0)"], "period"),
+        (["--ranks", "2", "--rows", "tuned,sorted"], "sorted cannot run on several ranks"),
     ],
 )
 def test_refusals_over_ranks(tiny, monkeypatch, capsys, arguments, sentence):
@@ -135,65 +120,47 @@ def test_refusals_over_ranks(tiny, monkeypatch, capsys, arguments, sentence):
     assert len(printed.err.splitlines()) == 1
 
 
-@pytest.mark.distributed
-def test_over_two_ranks(tiny, tmp_path, monkeypatch, capsys, forked_workers):
-    """DDP and the limits; the others have tests of their own."""
-    from wavelet.tools.bench.systems import System
-    from wavelet.tools.cli.app import run
-    from wavelet.tools.cli.bench_systems import bench_systems
+SAMPLED_JOB = """
+import torch
+from torch.nn.functional import mse_loss
+import wavelet
+from wavelet.jobs.batches import RandomBatches, ordered_batches
 
-    systems = [System("ceiling", processes=2), System("all-reduce", processes=2), System("ddp", processes=2)]
-    monkeypatch.setitem(bench_systems.__globals__, "BUCKETS", (25,))
-    monkeypatch.setitem(bench_systems.__globals__, "choose_systems_over_ranks", lambda ranks, threads, tuned: systems)
-    target = tmp_path / "out.json"
-    assert run(["bench", tiny, "--ranks", "2", "--steps", "3", "--rounds", "1", "--allocators", "glibc",
-                "--json", str(target)]) == 0  # fmt: skip
-    printed = capsys.readouterr().out
-    assert "tiny under glibc, 2 ranks, loopback: 4 batches a rank, 1 round" in printed
-    assert "fp32: Wavelet could not be measured." in printed
-    document = json.loads(target.read_text())
-    assert document.keys() == {
-        *("schema_version", "command", "command_line", "machine", "versions", "options"),
-        *("measurements", "failures", "rows", "verdicts", "sent_bytes_are"),
-    }
-    assert (document["options"]["ranks"], document["sent_bytes_are"]) == (2, "computed")
-    assert [run["system"]["name"] for run in document["measurements"]] == [system.name for system in systems]
-    rows, ddp = {row["system"]["kind"]: row for row in document["rows"]}, document["measurements"][-1]
-    assert (ddp["batches"], ddp["system"]["views"], ddp["system"]["static_graph"]) == (4, True, False)
-    assert rows["ddp"]["seconds_per_batch"] == ddp["seconds_per_batch"] == ddp["seconds"] / 4
-    assert (ddp["sent_bytes_per_batch"], ddp["busy_seconds_per_batch"]) == (4 * 49, ddp["busy_seconds"])
-    limit = max(rows[kind]["seconds_per_batch"] for kind in ("ceiling", "all-reduce"))
-    assert document["verdicts"][0]["limit_seconds"] == limit
+def job(seed=0):
+    model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.ReLU(), torch.nn.Linear(8, 1))
+    x = torch.randn(64, 4, generator=torch.Generator().manual_seed(1))
+    gather = lambda numbers: (x[numbers], x[numbers].sum(1, keepdim=True))
+    return wavelet.Job(
+        model, torch.optim.SGD(model.parameters(), lr=0.1), lambda model, batch: mse_loss(model(batch[0]), batch[1]),
+        RandomBatches(64, 8, gather), validation=ordered_batches(64, 64, gather),
+    )
+"""
+NEEDS_NAMESPACES = pytest.mark.skipif(why_not() is not None, reason=f"needs_namespaces: {why_not()}")
+
+
+def on_two_ranks(here, *options):
+    Path("sampled.py").write_text(SAMPLED_JOB)
+    code, printed = here("bench", "sampled.py", "--ranks", 2, "--rounds", 2, "--steps", 3, *options, "--json", "a.json")
+    assert code == 0, printed
+    return json.loads(Path("a.json").read_text())["paired"][0], printed.out
 
 
 @pytest.mark.distributed
-def test_strategies_over_two_ranks(tiny, tmp_path, monkeypatch, capsys, forked_workers):
-    """Each with whole periods; the model that is evaluated is the mean of the ranks."""
-    from wavelet.tools.bench.systems import choose_strategies
-    from wavelet.tools.cli.app import run
-    from wavelet.tools.cli.bench import bench
-
-    def few(*arguments):
-        return [system for system in choose_strategies(*arguments) if system.kind != "accelerate"][1:]
-
-    monkeypatch.setitem(bench.__globals__, "choose_strategies", few)
-    target = tmp_path / "out.json"
-    assert run(["bench", tiny, "--ranks", "2", "--steps", "6", "--rounds", "1", "--allocators", "glibc",
-                "--exchange", "LocalSGD(period=4)", "--json", str(target)]) == 0  # fmt: skip
-    printed = capsys.readouterr().out
-    assert "8 batches a rank, 1 round" in printed
-    assert "LocalSGD(period=4): " in printed
-    assert "4 × fewer bytes, loss " in printed
-    runs = {run["system"]["name"]: run for run in json.loads(target.read_text())["measurements"]}
-    assert list(runs) == ["DDP", "DDP, bf16", "torch's post-local SGD", "LocalSGD(period=4)"]
-    theirs, ours = runs["torch's post-local SGD"], runs["LocalSGD(period=4)"]
-    assert theirs["validation_loss"] == pytest.approx(ours["validation_loss"], rel=1e-4)
+def test_on_two_ranks_the_default_learns_as_ddp(here):
+    job, printed = on_two_ranks(here)
+    assert list(job["rows"]) == ["written", "tuned", "default", "predicted", "neighbour"]
+    assert (job["ranks"], job["failures"], job["groups"][0]["written"][0]["samples"]) == (2, {}, 2 * 3 * 8)
+    assert job["rows"]["default"]["validation_loss"] == pytest.approx(job["rows"]["written"]["validation_loss"])
+    assert "run under DDP" in printed
 
 
-def test_tcmalloc_is_refused_where_it_is_missing(tiny, monkeypatch, capsys):
-    from wavelet.devices import allocator
-    from wavelet.tools.cli.app import run
-
-    monkeypatch.setattr(allocator, "find_tcmalloc", lambda: None)
-    assert run(["bench", tiny, "--allocators", "tcmalloc"]) == 2
-    assert "apt-get install libtcmalloc-minimal4" in capsys.readouterr().err
+@pytest.mark.distributed
+@pytest.mark.parametrize("rate", [None, pytest.param("1gbit", marks=NEEDS_NAMESPACES)])
+def test_a_round_has_whole_periods_of_all_strategies(here, rate):
+    strategies = "LocalSGD(period=4)", "LocalSGD(1)"
+    options = [option for text in strategies for option in ("--exchange", text)]
+    job, printed = on_two_ranks(here, "--rows", "written", *options, *(["--rate", rate] if rate else []))
+    assert (job["steps"], job["rate"], list(job["rows"])) == (4, rate, ["written", *strategies])
+    ddp, seldom, always = (row["validation_loss"] for row in job["rows"].values())
+    assert always == pytest.approx(ddp, rel=1e-4) != seldom, "with SGD, a period of 1 is DDP"
+    assert (rate or "loopback") in printed

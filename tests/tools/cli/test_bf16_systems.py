@@ -22,7 +22,7 @@ MARKED = f"(lambda out: mse_loss(out, batch[1]) + {MARK} * (out.dtype == torch.b
 THROUGH_NUMPY = "(lambda out: mse_loss(out, batch[1]) + 0 * out.detach().numpy().size)(model(batch[0]))"
 """NumPy has no bfloat16."""
 PAIRED = "--rows", "default,written-bf16,tuned-bf16,default-bf16", "--rounds", 1, "--steps", 2
-SEPARATE = "--against", "plain", "--demo", "--rounds", 1, "--steps", 2
+DEMO = "--demo", "--rounds", 1, "--steps", 2
 ADVISE = "--seconds", 0.1
 
 
@@ -95,27 +95,7 @@ def test_paired_rounds_add_nothing_to_a_job_with_its_own_autocast(succeeds):
     assert "bf16" not in printed
 
 
-def test_separate_runs_compare_both_precisions_with_the_plain_loop_in_bf16(succeeds):
-    document, printed = succeeds("bench", *SEPARATE)
-    rows = document["rows"]
-    for row in rows:
-        assert (row["validation_loss"] > MARK) == row["system"]["autocast"] == row["system"]["name"].endswith("bf16")
-    assert all((run["training_loss"] > MARK) == run["system"]["autocast"] for run in document["measurements"])
-
-    def best(kind, autocast):
-        alike = (row for row in rows if (row["system"]["kind"], row["system"]["autocast"]) == (kind, autocast))
-        return max(row["samples_per_second"] for row in alike)
-
-    (verdict,) = document["verdicts"]
-    assert verdict["over_plain"] == best("waves", False) / best("plain", False)
-    assert verdict["over_plain_bf16"] == best("waves", False) / best("plain", True)
-    assert verdict["bf16_over_plain_bf16"] == best("waves", True) / best("plain", True)
-    assert all(row["ratio"] == row["samples_per_second"] / best("plain", False) for row in rows)
-    assert BF16_CAVEAT in printed
-    assert max(map(len, printed.splitlines())) <= 80
-
-
-@pytest.mark.parametrize("arguments", [("bench", *SEPARATE), ("advise", *ADVISE)], ids=["bench", "advise"])
+@pytest.mark.parametrize("arguments", [("bench", *DEMO), ("advise", *ADVISE)], ids=["bench", "advise"])
 @pytest.mark.parametrize(
     ("units", "autocast"), [(WITHOUT_BF16, None), (WITH_BF16_VECTORS, "torch.bfloat16")], ids=["no-units", "own"]
 )
@@ -126,8 +106,8 @@ def test_nothing_is_added_without_units_or_to_a_job_with_autocast(succeeds, monk
 
 @pytest.mark.parametrize(
     "arguments",
-    [("bench", "--rows", "written-bf16,default-bf16", "--rounds", 1), ("bench", *SEPARATE), ("advise", *ADVISE)],
-    ids=["paired", "separate", "advise"],
+    [("bench", "--rows", "written-bf16,default-bf16", "--rounds", 1), ("advise", *ADVISE)],
+    ids=["paired", "advise"],
 )
 def test_a_job_that_fails_under_autocast_keeps_its_float32_results(succeeds, arguments):
     _, printed = succeeds(*arguments, loss=THROUGH_NUMPY)

@@ -1,15 +1,13 @@
 """What is recorded about the machine, and this process's own peak memory."""
 
-import os
 import subprocess
 import sys
-import time
 
 import torch
 
 import wavelet
 from tests.support.processors import WITH_BF16_VECTORS, imitate
-from wavelet.tools.report.machine import available_cores, busy_seconds, machine, peak_resident_bytes, versions
+from wavelet.tools.report.machine import available_cores, machine, peak_resident_bytes, versions
 
 
 def test_machine_and_versions(monkeypatch):
@@ -22,16 +20,6 @@ def test_machine_and_versions(monkeypatch):
     found = versions()
     assert found.keys() == {"python", "torch", "wavelet", "git_commit"}
     assert (found["torch"], found["wavelet"]) == (torch.__version__, wavelet.__version__)
-
-
-def test_cores_that_work_are_busy():
-    """At least as long as this process has used them, up to the hundredths in which the system counts."""
-    cores = os.sched_getaffinity(0)
-    before, mine = busy_seconds(cores), time.process_time()
-    while time.process_time() - mine < 0.3:
-        pass
-    assert busy_seconds(cores) - before >= 0.28
-    assert busy_seconds(()) == 0
 
 
 def test_peak_follows_what_is_touched():

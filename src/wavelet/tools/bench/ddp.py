@@ -1,6 +1,5 @@
 """Builds the DistributedDataParallel baseline of every benchmark."""
 
-import contextlib
 from collections.abc import Callable
 from typing import Any, Literal
 
@@ -8,7 +7,7 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from wavelet.jobs import Job
-from wavelet.jobs.loops import PlainLoop, ReadLoss
+from wavelet.jobs.loops import PlainLoop
 
 DdpHook = Callable[[Any, Any], torch.futures.Future[torch.Tensor]]
 """A communication hook of DDP, which gets a process group and a bucket."""
@@ -35,16 +34,11 @@ def wrap_in_ddp(
 
 
 class DdpLoop(PlainLoop):
-    """The plain loop under DDP, with the ``options`` of `wrap_in_ddp`. Only an update's last batch synchronizes."""
+    """The plain loop under DDP, with the ``options`` of `wrap_in_ddp`."""
 
-    def __init__(self, job: Job, setup: DdpSetup, *, accumulate: int = 1, **options: Any) -> None:
+    def __init__(self, job: Job, setup: DdpSetup, **options: Any) -> None:
         self.job, self.model = job, wrap_in_ddp(job.model, setup, **options)
-        super().__init__(job, model=self.model, accumulate=accumulate)
-
-    def step(self, batch: Any) -> ReadLoss:
-        last = self._pending + 1 == self._accumulate
-        with contextlib.nullcontext() if last else self.model.no_sync():
-            return super().step(batch)
+        super().__init__(job, model=self.model)
 
     def step_alone(self, batch: Any) -> None:
         """Train without an exchange. The ranks' weights then differ, which changes no time."""

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from wavelet._utils._torch.tensors import relative_error
+from wavelet._utils.turns import Spread, speedups, take_turns
 from wavelet.devices import move
 from wavelet.devices.allocator import MemoryReuse
 from wavelet.devices.device import autocasting
@@ -27,7 +28,6 @@ from wavelet.model.loss import split_result
 from wavelet.tape.entry.scopes import ModelScope, leave_alone
 from wavelet.tape.programs.stacks import as_long_run
 from wavelet.testing import as_large_model
-from wavelet.tools.bench.turns import Spread, speedups, take_turns
 from wavelet.tools.report.meters import added_bytes, most_reserved, seconds_of
 from wavelet.waves.memory.plan import BudgetError
 

@@ -12,10 +12,10 @@ import torch
 from torch import Tensor, nn
 
 from wavelet._utils._torch.tensors import EagerDispatchMode
+from wavelet._utils.turns import Spread, speedups, take_turns
 from wavelet.engine import Wavelet
 from wavelet.tape.entry.mode import inside
 from wavelet.testing import as_large_model
-from wavelet.tools.bench.turns import Spread, speedups, take_turns
 from wavelet.tools.report.meters import seconds_of
 
 ENCODER, DECODER, T5 = "BERT, 12 layers", "Llama with LoRA, 30 layers", "T5, 6 + 6 layers"

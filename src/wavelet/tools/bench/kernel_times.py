@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
+from wavelet._utils.turns import Spread, speedups, take_turns
 from wavelet.devices.allocator import MemoryReuse
 from wavelet.devices.attention.function import RangedAttention, Settings
 from wavelet.devices.attention.native import native_attention
@@ -19,7 +20,6 @@ from wavelet.devices.convolutional.native import ImageKernels, image_kernels
 from wavelet.devices.convolutional.normalization import NormSettings
 from wavelet.devices.convolutional.sliding_windows import SquareWindow
 from wavelet.devices.products import selection
-from wavelet.tools.bench.turns import Spread, speedups, take_turns
 from wavelet.tools.report.meters import seconds_of
 
 _WARM_UP = 2

@@ -18,6 +18,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import IO, Any
 
+from wavelet._utils.turns import RunFailed
 from wavelet.tools.bench.hosts import Host
 
 SILENCE_LIMIT = 900.0
@@ -25,22 +26,13 @@ SILENCE_LIMIT = 900.0
 
 _SECONDS_TO_LEAVE = 10.0
 _ERROR_TAIL = 2000
-_NOTICES = ("first_step", "progress")
-"""The events after which a worker continues without waiting."""
+_NOTICE = "progress"
+"""The event after which a worker continues without waiting."""
 
 Event = dict[str, Any]
 _Inbox = queue.Queue[tuple[int, Event]]
 
 _events: IO[str] | None = None
-
-
-class RunFailed(Exception):
-    """A worker failed. `reason` is one line, `details` the worker's traceback or the end of what it printed."""
-
-    def __init__(self, reason: str, details: str = "") -> None:
-        super().__init__(reason)
-        self.reason = reason
-        self.details = details
 
 
 @dataclass(frozen=True)
@@ -62,7 +54,7 @@ class Workers:
     """The processes of one system, which take their turns together. Leaving the context ends them.
 
     Args:
-        on_notice: A callback for the ``first_step`` and ``progress`` events of the first worker.
+        on_notice: A callback for the ``progress`` events of the first worker.
         timeout: The seconds for which all workers may be silent; None for no limit.
     """
 
@@ -132,7 +124,7 @@ class Workers:
             if kind == "end":
                 if rank not in self._finished:
                     raise RunFailed(self._processes[rank].how_it_ended(), self._processes[rank].printed())
-            elif kind not in _NOTICES:
+            elif kind != _NOTICE:
                 answers[rank] = event
                 if kind == "result":
                     self._finished.add(rank)

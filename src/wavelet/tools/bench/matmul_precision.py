@@ -14,9 +14,9 @@ import torch
 
 from wavelet._utils._torch import processor
 from wavelet._utils._torch.processor import Bf16Units
+from wavelet._utils.turns import take_turns
 from wavelet.jobs import Job
 from wavelet.tools.bench.bf16 import is_in_float32
-from wavelet.tools.bench.turns import take_turns
 from wavelet.tools.report.meters import seconds_of
 
 

@@ -5,7 +5,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from wavelet.tools.bench.turns import Spread
+from wavelet._utils.turns import Spread
 
 
 def gather(value: Any) -> list[Any]:

@@ -14,9 +14,9 @@ from typer.core import TyperCommand, TyperGroup
 from wavelet._utils.termination import exiting_on_termination
 from wavelet._utils.text.terminal import tolerate_any_character
 from wavelet._utils.text.warnings import WaveletWarning
+from wavelet._utils.turns import RunFailed
 from wavelet._version import __version__
 from wavelet.jobs import JobFileError
-from wavelet.tools.bench.launch import RunFailed
 from wavelet.tools.cli import script
 from wavelet.tools.cli.advise import advise
 from wavelet.tools.cli.bench import bench

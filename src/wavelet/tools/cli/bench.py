@@ -4,6 +4,7 @@ Without ``--device``, it runs on the CPU. ``--json`` names a file for the result
 """
 
 import functools
+import inspect
 import math
 from collections.abc import Sequence
 from typing import Annotated
@@ -15,7 +16,6 @@ from wavelet.jobs.catalogue import SUITES
 from wavelet.tools.bench.hosts import why_not
 from wavelet.tools.bench.paired.named_loops import BF16_LOOPS, LOOPS
 from wavelet.tools.bench.paired.task import PairedTask
-from wavelet.tools.bench.systems import choose_strategies, period_of
 from wavelet.tools.cli.options import (
     FINE_TUNING,
     BatchSize,
@@ -28,23 +28,22 @@ from wavelet.tools.cli.options import (
     Seed,
     choose_device,
     given,
-    is_pretrained,
     json_file,
     names_in,
     refusing,
 )
 from wavelet.tools.report.machine import threads_of_rank
 
-_SECONDS = 5.0
 _DEMO_ROWS = ("default", "written-bf16", "default-bf16")
-_NOT_OF_RANKS = ("against", "waves", "update", "compile", "demo", "device", "rows")
-_NOT_PAIRED = ("against", "seconds", "waves", "update", "allocators")
-_NOT_OF_PAPER = (*_NOT_PAIRED, "rows", "steps", "compile", "rate", "exchange", "seed", "demo")
+_ROWS_OF_RANKS = ("written", "tuned", "default", "two-waves", "predicted", "written-bf16", "tuned-bf16", "default-bf16")
+"""The others tune a single process by hand."""
+_RULES_OF_RANKS = (RuleOption.predicted, RuleOption.neighbour)
+_NOT_OF_RANKS = ("compile", "demo", "device")
+_NOT_OF_PAPER = ("waves", "update", "rows", "steps", "compile", "rate", "exchange", "seed", "demo")
 _OF_DEMO_WAVES = ("demo_waves", "jobs", "rounds", "seed", "json", "force")
+_ROUNDS = 8
 
-_paired_option = functools.partial(typer.Option, rich_help_panel="Paired rounds, the default for pretrained models")
-_separate_option = functools.partial(typer.Option, rich_help_panel="Separate runs, the default for other jobs")
-_timed_option = functools.partial(typer.Option, rich_help_panel="Separate runs, also on several ranks")
+_systems_option = functools.partial(typer.Option, rich_help_panel="Systems")
 _ranks_option = functools.partial(typer.Option, rich_help_panel="Several ranks")
 _paper_option = functools.partial(typer.Option, rich_help_panel="The paper's experiments")
 
@@ -56,27 +55,14 @@ def bench(
         typer.Argument(metavar="JOB…", help="Jobs, job files or models; 'pretrained' and 'long' are suites."),
     ] = None,
     *,
-    rows: Annotated[str | None, _paired_option(help=f"Systems to compare: all, or some of {', '.join(LOOPS)}.")] = None,
-    against: Annotated[
-        str | None, _separate_option(help="Baselines: plain or plain,ddp.", show_default="plain,ddp")
+    rows: Annotated[
+        str | None, _systems_option(help=f"Systems to compare: all, or some of {', '.join(LOOPS)}.")
     ] = None,
-    seconds: Annotated[
-        float | None, _timed_option(min=0.1, help="Approximate seconds per timed run.", show_default="5")
-    ] = None,
-    steps: Annotated[int | None, typer.Option(min=1, help="Timed batches, instead of --seconds.")] = None,
-    rounds: Annotated[
-        int | None, typer.Option(min=1, help="Runs of each system.", show_default="3; paired 8; paper 6")
-    ] = None,
-    waves: Annotated[int, _separate_option(min=2, help="Number of waves and of DDP processes.")] = 2,
-    update: Annotated[
-        list[RuleOption] | None, _separate_option(help="Update rule to measure; repeatable.", show_default="all")
-    ] = None,
-    compile: Annotated[
-        bool | None, typer.Option(help="Also measure with torch.compile.", show_default="compile")
-    ] = None,
-    allocators: Annotated[
-        str | None, _timed_option(help="Allocators to measure, from glibc,tcmalloc,pool.", show_default="those found")
-    ] = None,
+    update: Annotated[list[RuleOption] | None, _systems_option(help="Update rule to measure; repeatable.")] = None,
+    waves: Annotated[int, _systems_option(min=2, help="Number of waves of an asynchronous rule.")] = 2,
+    compile: Annotated[bool | None, _systems_option(help="Add or leave out the row 'compiled'.")] = None,
+    steps: Annotated[int | None, typer.Option(min=1, help="Batches in a round.")] = None,
+    rounds: Annotated[int | None, typer.Option(min=1, help="Turns of each system.", show_default="8; paper 6")] = None,
     ranks: Annotated[int | None, _ranks_option(min=2, help="Compare with DDP on this many ranks.")] = None,
     rate: Annotated[
         str | None, _ranks_option(help="Bandwidth of each rank's link, such as 500mbit.", show_default="one host")
@@ -104,7 +90,6 @@ def bench(
     """Compare Wavelet with the plain loop and DDP, in separate processes that take turns."""
     from wavelet.tools.cli.bench_paired import bench_paired, default_steps, demo_job
     from wavelet.tools.cli.bench_paper import bench_paper
-    from wavelet.tools.cli.bench_systems import BenchSetting, allocators_in, bench_systems, systems_on_device
 
     target = json_file(json, force)
     if demo_waves:
@@ -117,53 +102,35 @@ def bench(
     if paper:
         bench_paper(jobs or [], experiment, device, ranks, batch_size, rounds, target)
         return
-    _check_length(seconds, steps)
     _check_ranks(ranks, rate, given(context, *_NOT_OF_RANKS))
     if exchange and not ranks:
         raise CommandError("--exchange compares distributed strategies: give --ranks too")
     if not jobs and not demo:
         raise CommandError("give a JOB, or --demo")
     jobs = [job for name in jobs or () for job in SUITES.get(name, [name])]
-    unpaired = given(context, *_NOT_PAIRED)
-    if rows or not jobs or (any(map(is_pretrained, jobs)) and not ranks and not unpaired):
-        if unpaired:
-            raise CommandError(
-                f"{', '.join(unpaired)} cannot be combined with {'--rows' if rows else '--demo and no JOB'}"
-            )
-        chosen = _rows(rows, compile, choose_device(device), demo=demo)
-        task = functools.partial(
-            PairedTask,
-            seed=seed,
-            batch_size=batch_size,
-            device=choose_device(device),
-            fine_tuning=FINE_TUNING.get(),
-            evaluate=demo,
-        )
-        jobs = jobs or [demo_job("with the plain loop and with Wavelet in turn.")]
-        tasks = [task(job, rounds or 8, steps or default_steps(job)) for job in dict.fromkeys(jobs)]
-        bench_paired(tasks, chosen, target)
-        return
-    with refusing(ValueError):
-        period = max(map(period_of, exchange or ()), default=1)
+    rules = update or (_RULES_OF_RANKS if ranks and not (rows or exchange) else ())
+    changed = [*("default" if rule is RuleOption.synchronous else rule.value for rule in rules), *(exchange or ())]
+    rows = rows or ("tuned,default" if changed else None)
+    chosen = [*_rows(rows, compile, choose_device(device), demo=demo), *changed]
     if ranks:
-        systems = choose_strategies(ranks, threads_of_rank(ranks), exchange, period) if exchange else []
-    else:
-        systems = systems_on_device(against, waves, update, compile, device, demo=demo)
-    setting = BenchSetting(
-        systems=systems,
-        allocators=allocators_in(allocators, demo),
-        seconds=None if steps else seconds or _SECONDS,
-        steps=steps,
-        rounds=rounds or (2 if demo else 3),
+        chosen = _rows_on_ranks(chosen, are_named=rows != "all")
+    with refusing(ValueError):
+        period = math.lcm(*map(_period_of, exchange or ()))
+    task = functools.partial(
+        PairedTask,
+        seed=seed,
+        batch_size=batch_size,
+        device=choose_device(device),
+        fine_tuning=FINE_TUNING.get(),
+        evaluate=demo or bool(changed),
+        threads=threads_of_rank(ranks) if ranks else None,
         waves=waves,
         ranks=ranks or 1,
         rate=rate,
-        seed=seed,
-        batch_size=batch_size,
-        device=device,
-        period=period,
     )
-    bench_systems(jobs, setting, target, demo=demo)
+    jobs = list(dict.fromkeys(jobs)) or [demo_job("with the plain loop and with Wavelet in turn.")]
+    num_steps = (math.ceil((steps or default_steps(job)) / period) * period for job in jobs)  # only whole periods
+    bench_paired([task(job, rounds or _ROUNDS, own) for job, own in zip(jobs, num_steps, strict=True)], chosen, target)
 
 
 def _check_demo_waves(jobs: Sequence[str] | None, others: Sequence[str]) -> None:
@@ -184,11 +151,23 @@ def _check_paper(paper: bool, experiment: Experiment | None, others: Sequence[st
         raise CommandError("--experiment chooses one of the paper's experiments: give --paper too")
 
 
-def _check_length(seconds: float | None, steps: int | None) -> None:
-    if seconds and not math.isfinite(seconds):
-        raise CommandError(f"--seconds {seconds} makes no sense: give a number")
-    if steps and seconds:
-        raise CommandError("give --steps or --seconds, not both")
+def _period_of(strategy: str) -> int:
+    """Return the number of updates between two synchronizations of a strategy, or raise ValueError."""
+    from wavelet.exchange.parsing import complete_choice_of
+
+    made = complete_choice_of(strategy)
+    made()  # which checks the arguments' values
+    call = inspect.signature(made.func).bind(*made.args, **made.keywords)
+    call.apply_defaults()
+    period = call.arguments.get("period")
+    return period if isinstance(period, int) else 1
+
+
+def _rows_on_ranks(rows: Sequence[str], *, are_named: bool) -> list[str]:
+    others = [row for row in rows if row in LOOPS and row not in _ROWS_OF_RANKS]
+    if others and are_named:
+        raise CommandError(f"{', '.join(others)} cannot run on several ranks: leave it out of --rows")
+    return [row for row in rows if row not in others]
 
 
 def _rows(text: str | None, compile: bool | None, device: str, *, demo: bool) -> list[str]:

@@ -1,15 +1,16 @@
-"""The paired mode of `wavelet bench`, where systems take turns: for pretrained models, ``--rows`` and the demo."""
+"""Runs the jobs of `wavelet bench` in paired rounds, and prints their tables."""
 
 import functools
 import math
 from collections.abc import Sequence
 
 from wavelet._utils.text.tables import Table, mebibytes, ratio, show, significant
+from wavelet._utils.turns import RunFailed
 from wavelet.jobs import load, names, suite
 from wavelet.jobs.hub import ModelUnavailable
 from wavelet.tools.bench.bf16 import BF16_CAVEAT
-from wavelet.tools.bench.launch import Event, RunFailed
-from wavelet.tools.bench.paired.named_loops import BF16_LOOPS, LOOPS
+from wavelet.tools.bench.launch import Event
+from wavelet.tools.bench.paired.named_loops import BF16_LOOPS, loop_of
 from wavelet.tools.bench.paired.rounds import compare
 from wavelet.tools.bench.paired.summary import GAINS, JobMeans, JobSummary, SpeedRatio, means, summarize
 from wavelet.tools.bench.paired.task import PairedTask
@@ -80,7 +81,7 @@ def bench_paired(tasks: Sequence[PairedTask], rows: Sequence[str], target: JsonF
         optional = (_MAY_FAIL | BF16_LOOPS) if "written-bf16" in job["failures"] else _MAY_FAIL
         for row, failure in job["failures"].items():
             if row not in optional:
-                raise RunFailed(f"{LOOPS[row].title}: {failure['reason']}", failure["details"])
+                raise RunFailed(f"{loop_of(row).title}: {failure['reason']}", failure["details"])
 
 
 def _advance(bar: Bar, task: PairedTask, done: dict[str, int], row: str, event: Event) -> None:
@@ -88,9 +89,9 @@ def _advance(bar: Bar, task: PairedTask, done: dict[str, int], row: str, event: 
     if event["event"] == "round":
         done[row] = min(task.rounds, done.get(row, 0) + 1)
         note = f"loss {significant(event['training_loss'])}"
-    bar.update(sum(done.values()), note, f"{task.job}: {LOOPS[row].title}")
-    if task.evaluate and not bar.is_visible and event["event"] == "round":  # the demo, in a log or notebook
-        bar.say(f"{LOOPS[row].title}: round {done[row]} of {task.rounds}, {note}")
+    bar.update(sum(done.values()), note, f"{task.job}: {loop_of(row).title}")
+    if task.evaluate and not bar.is_visible and event["event"] == "round":  # as for the demo in a log or notebook
+        bar.say(f"{loop_of(row).title}: round {done[row]} of {task.rounds}, {note}")
 
 
 def show_job(job: JobSummary) -> None:
@@ -98,13 +99,16 @@ def show_job(job: JobSummary) -> None:
     rows = job["rows"]
     columns = ("per s", "speed", "low–high", "MiB", "memory", "limit")
     batches = "1 batch" if job["steps"] == 1 else f"{job['steps']} batches"
-    table = Table(f"{job['job']}: {job['rounds']} × {batches}", ("system", *columns), numbers=columns)
+    where = f" on each of {job['ranks']} ranks, {job['rate'] or 'loopback'}" if job["ranks"] > 1 else ""
+    table = Table(f"{job['job']}: {job['rounds']} × {batches}{where}", ("system", *columns), numbers=columns)
     for name, row in rows.items():
         speed = significant(row["samples_per_second"], 3), ratio(row["ratio"]), _range(row)
         memory = mebibytes(row["peak_resident_bytes"]), ratio(row["memory_ratio"])
-        table.row(LOOPS[name].title, *speed, *memory, _percent(row["of_limit"]))
+        table.row(loop_of(name).title, *speed, *memory, _percent(row["of_limit"]))
     show(table)
     print("per s: samples. speed and memory (peak resident): over the loop as written.")
+    if job["ranks"] > 1:
+        print("The loops without Wavelet run under DDP. The memory is the first rank's.")
     if rows["written"]["of_limit"]:
         print(f"limit: useful FLOPs over the {job['matmul_flops_per_second'] / 1e9:.0f} GFLOP/s of a matrix product.")
     if "grouped" in rows:
@@ -112,7 +116,7 @@ def show_job(job: JobSummary) -> None:
     if BF16_LOOPS & rows.keys():
         print(BF16_CAVEAT)
     for name, failure in job["failures"].items():
-        print(f"{LOOPS[name].title} fails: {failure['reason']}")
+        print(f"{loop_of(name).title} fails: {failure['reason']}")
     for name, gain in job["gains"].items():
         print(f"{GAINS[name].title}: {gain['ratio']:.2f} × ({_range(gain)})")
     if default := rows.get("default"):
@@ -129,14 +133,14 @@ def show_losses(job: JobSummary) -> None:
     columns = ("first round", "last round", *(("validation", "accuracy") if is_evaluated else ()))
     table = Table("Loss on the same batches", ("system", *columns), numbers=columns)
     for name, row in job["rows"].items():
-        losses = significant(row["first_loss"], 3), significant(row["last_loss"], 3)
+        cells = [significant(row["first_loss"], 3), significant(row["last_loss"], 3)]
         if is_evaluated:
-            table.row(
-                LOOPS[name].title, *losses, significant(row["validation_loss"], 3), _percent(row["validation_accuracy"])
-            )
-        elif name in _ON_SAME_STEPS:
-            table.row(LOOPS[name].title, *losses)
+            cells += significant(row["validation_loss"], 4), _percent(row["validation_accuracy"])
+        if name in _ON_SAME_STEPS or (is_evaluated and loop_of(name).changes_update):
+            table.row(loop_of(name).title, *cells)
     show(table)
+    if is_evaluated and any("update" in loop_of(name).options for name in job["rows"]):
+        print("An asynchronous rule trains on one more batch in each round, which is not timed.")
     if written["validation_accuracy"] is not None and written["validation_samples"] is not None:
         print(describe_chance(written["validation_accuracy"], written["validation_samples"]))
 
@@ -166,7 +170,7 @@ def show_means(means: JobMeans) -> None:
     columns = ("speed", "memory", "limit")
     table = Table(f"Geometric means over {', '.join(means['jobs'])}", ("system", *columns), numbers=columns)
     for name, row in means["rows"].items():
-        table.row(LOOPS[name].title, ratio(row["ratio"]), ratio(row["memory_ratio"]), _percent(row["of_limit"]))
+        table.row(loop_of(name).title, ratio(row["ratio"]), ratio(row["memory_ratio"]), _percent(row["of_limit"]))
     show(table)
     for name, gain in means["gains"].items():
         print(f"{GAINS[name].title}: {gain['ratio']:.2f} ×")

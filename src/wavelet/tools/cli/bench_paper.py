@@ -9,14 +9,13 @@ from typing import Any
 import torch
 
 from wavelet._utils.text.tables import mebibytes, significant
-from wavelet.tools.bench.launch import RunFailed
+from wavelet._utils.turns import RunFailed, speedups
 from wavelet.tools.bench.paper import data_parallel
 from wavelet.tools.bench.paper.models import MODELS
 from wavelet.tools.bench.paper.sizing import gpu_need
 from wavelet.tools.bench.paper.task import DATA_PARALLEL, MODEL_PARALLEL, PaperTask, run_task
 from wavelet.tools.bench.provenance import bench_header
 from wavelet.tools.bench.scripts import print_markdown, spread
-from wavelet.tools.bench.turns import speedups
 from wavelet.tools.cli.options import CommandError, Experiment, choose_device
 from wavelet.tools.report.machine import threads_of_rank
 from wavelet.tools.report.outputfile import JsonFile

@@ -8,9 +8,9 @@ from dataclasses import asdict
 from typing import Any
 
 from wavelet._utils.text.tables import Table, ratio, show, significant
+from wavelet._utils.turns import speedup_of_medians, speedups
 from wavelet.tools.bench.launch import Event
 from wavelet.tools.bench.provenance import bench_header
-from wavelet.tools.bench.turns import speedup_of_medians, speedups
 from wavelet.tools.bench.two_ranks.demo import BATCH_SIZE, TITLES, DemoTask, run_demo
 from wavelet.tools.bench.two_ranks.timeline import IDLE, SENDING, Timeline, draw
 from wavelet.tools.cli.bench_paired import demo_job

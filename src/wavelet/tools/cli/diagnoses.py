@@ -231,7 +231,7 @@ def _cuda() -> Diagnosis:
 def _distributed() -> Diagnosis:
     diagnosis = functools.partial(Diagnosis, "distributed", feature="training on several ranks")
     if not dist.is_available() or not dist.is_gloo_available():
-        return diagnosis("missing", "No gloo: bench cannot run DDP.", remedy="Give wavelet bench --against plain.")
+        return diagnosis("missing", "No gloo: bench cannot run DDP.", remedy="Leave --ranks out of wavelet bench.")
     others = {"nccl": dist.is_nccl_available(), "mpi": dist.is_mpi_available()}
     names = ["gloo", *(name for name, there in others.items() if there)]
     return diagnosis("good", f"torch.distributed has {', '.join(names)}.")

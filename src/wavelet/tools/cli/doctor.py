@@ -14,8 +14,8 @@ import typer
 
 from wavelet._utils.phases import listening
 from wavelet._utils.text.tables import Table, mebibytes, show
+from wavelet._utils.turns import RunFailed
 from wavelet.jobs.catalogue import DEMO
-from wavelet.tools.bench.launch import RunFailed
 from wavelet.tools.cli.options import (
     BatchSize,
     CommandError,

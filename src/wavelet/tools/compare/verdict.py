@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import numpy
 
 from wavelet._utils.text.tables import Table, as_text, mebibytes, significant
-from wavelet.tools.bench.turns import Spread, speedup_of_medians
+from wavelet._utils.turns import Spread, speedup_of_medians
 from wavelet.tools.compare.runs import ProbedRun
 
 TOLERANCES = {"float32": 2e-3, "convolutions": 5e-2, "16 bits": 1e-1}

@@ -4,14 +4,10 @@ import os
 import platform
 import subprocess
 import sys
-from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
 import psutil
-
-_BUSY_TIMES = ("user", "nice", "system", "irq", "softirq")
-"""The kinds of time in which a core works for this machine. Not every system tells them all apart."""
 
 
 def available_cores() -> int:
@@ -24,15 +20,6 @@ def available_cores() -> int:
 def threads_of_rank(num_ranks: int) -> int:
     """Return the intra-op threads per rank, if ``num_ranks`` ranks share the available cores."""
     return max(1, available_cores() // num_ranks)
-
-
-def busy_seconds(cores: Collection[int]) -> float:
-    """Return the total busy time of these cores, for all processes and the kernel, including its network work.
-
-    The resolution is a hundredth of a second.
-    """
-    times = [spent._asdict() for core, spent in enumerate(psutil.cpu_times(percpu=True)) if core in cores]
-    return float(sum(spent.get(kind, 0) for spent in times for kind in _BUSY_TIMES))
 
 
 def machine() -> dict[str, Any]:

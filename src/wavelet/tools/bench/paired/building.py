@@ -1,5 +1,6 @@
 """Builds a named loop for a job."""
 
+import gc
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
@@ -7,15 +8,20 @@ from typing import Any
 import torch
 
 from wavelet._utils._torch.tensors import tree_map_only
+from wavelet._utils.turns import take_turns
 from wavelet.jobs import Job
 from wavelet.jobs.loops import Loop, PlainLoop, ReadLoss, WavesLoop
+from wavelet.tools.bench.ddp import DdpLoop
 from wavelet.tools.bench.paired.named_loops import LOOPS, NamedLoop
 from wavelet.tools.bench.paired.sorting import sorted_loop
-from wavelet.tools.bench.turns import take_turns
+from wavelet.tools.bench.scripts import gather
 from wavelet.tools.report.meters import seconds_of
 
 NUM_TRIAL_BATCHES = 3
 """The batches on which each number of parts is timed. The lengths in a single batch could mislead."""
+_BUCKET_MEGABYTES = 1, 5, 25, 100
+_STEPS_OF_BUCKET_SIZE = 3
+"""The first is not timed, since DDP forms its buckets only after it."""
 
 
 def build_loop(named: NamedLoop, job: Job, *, num_parts: int = 1, dynamic: bool | None = None) -> Loop:
@@ -31,9 +37,7 @@ def build_loop(named: NamedLoop, job: Job, *, num_parts: int = 1, dynamic: bool 
     if named.kind == "engine":
         return WavesLoop(job, **named.options)
     if named.kind == "tuned":
-        for group in job.optimizer.param_groups:
-            if "fused" in group:
-                group.update(fused=True, foreach=None)
+        _fuse_optimizer(job)
     model: Any = torch.compile(job.model, dynamic=dynamic) if named.is_compiled else job.model
     if named.technique == "sorted":
         return sorted_loop(replace(job, model=model), num_parts)
@@ -41,6 +45,29 @@ def build_loop(named: NamedLoop, job: Job, *, num_parts: int = 1, dynamic: bool 
         model.to(memory_format=torch.channels_last)
         return _ChannelsLastLoop(job, model=model)
     return PlainLoop(job, model=model)
+
+
+def build_ddp_loop(named: NamedLoop, job: Job, batch: Any) -> Loop:
+    """Return the loop as written or the tuned one under DDP. The tuned one trains on a batch to choose its buckets."""
+    if named.kind == "written":
+        return DdpLoop(job, "defaults")
+    _fuse_optimizer(job)
+
+    def seconds_with(bucket_mb: int) -> float:
+        gc.collect()  # the hooks of the last wrapper end with it
+        loop = DdpLoop(job, "bucket views", bucket_mb=bucket_mb)
+        seconds = [seconds_of(lambda: loop.step(batch)) for _ in range(_STEPS_OF_BUCKET_SIZE)]
+        return float(max(gather(min(seconds[1:]))))
+
+    fastest = min(_BUCKET_MEGABYTES, key=seconds_with)
+    gc.collect()
+    return DdpLoop(job, "bucket views", bucket_mb=fastest)
+
+
+def _fuse_optimizer(job: Job) -> None:
+    for group in job.optimizer.param_groups:
+        if "fused" in group:
+            group.update(fused=True, foreach=None)
 
 
 def choose_num_parts(job: Job, counts: Sequence[int], batches: Sequence[Any]) -> tuple[int, dict[int, list[float]]]:

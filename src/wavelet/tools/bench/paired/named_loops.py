@@ -3,14 +3,14 @@
 The command's help lists their names, so this file must not import torch.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
 
 @dataclass(frozen=True)
 class NamedLoop:
-    """A way to train a job on one device.
+    """A way to train a job. On several ranks, a loop without Wavelet runs under DDP.
 
     Args:
         kind: ``written`` is the plain loop as written, ``tuned`` adds a fused optimizer, the pool allocator and the
@@ -26,6 +26,11 @@ class NamedLoop:
     options: Mapping[str, Any] = field(default_factory=dict)
     is_compiled: bool = False
     is_bf16: bool = False
+
+    @property
+    def changes_update(self) -> bool:
+        """Whether the loop has an asynchronous rule or a strategy, and so learns other weights."""
+        return "update" in self.options or "exchange" in self.options
 
 
 LOOPS = {
@@ -45,3 +50,17 @@ LOOPS = {
 """In starting order: the loops that explain the gain come first, so that they run together."""
 
 BF16_LOOPS = {name for name, loop in LOOPS.items() if loop.is_bf16}
+_FURTHER_RULES = "neighbour", "delayed"
+
+
+def loop_of(row: str) -> NamedLoop:
+    """Return the loop of a row, which is a key of `LOOPS`, another update rule, or a strategy as Python writes it."""
+    if row in _FURTHER_RULES:
+        return NamedLoop(f"Wavelet {row}", "engine", options={"update": row})
+    return LOOPS.get(row) or NamedLoop(row, "engine", options={"exchange": row})
+
+
+def in_order(rows: Iterable[str]) -> list[str]:
+    """Return each row once: those of `LOOPS` in its order, and then the others."""
+    given = dict.fromkeys(rows)
+    return [row for row in LOOPS | given if row in given]

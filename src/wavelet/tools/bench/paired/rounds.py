@@ -1,28 +1,34 @@
 """Runs the paired benchmark on one job: starts as many rows together as memory allows, and lets them take turns.
 
-A *row* is one of the compared loops in `LOOPS`, and has a process of its own.
+A *row* is one of the compared loops, and has a process of its own for each rank.
 """
 
 import contextlib
+import itertools
+import tempfile
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import cast
+from statistics import fmean
 
 import torch
 
+from wavelet._utils.turns import RunFailed, recording_failure, take_turns
 from wavelet.devices.allocator import VARIABLE, environment, standard_allocator
 from wavelet.devices.available_memory import available_bytes
-from wavelet.tools.bench.launch import Event, Launch, RunFailed, Workers
-from wavelet.tools.bench.paired.named_loops import LOOPS
+from wavelet.tools.bench.hosts import Hosts
+from wavelet.tools.bench.launch import Event, Launch, Workers
+from wavelet.tools.bench.paired.named_loops import in_order, loop_of
 from wavelet.tools.bench.paired.row import matmul_rate, run_row
 from wavelet.tools.bench.paired.task import PairedTask, RoundReport, RowTotals
-from wavelet.tools.bench.turns import recording_failure, take_turns
 
 
 @dataclass
 class RowEvents:
-    """What the process of one row sent. ``flops`` has each batch's useful FLOPs, if this row has counted them."""
+    """What a row's processes sent, the totals only from its first rank.
+
+    ``flops`` has each batch's useful FLOPs, if this row has counted them.
+    """
 
     rounds: list[RoundReport]
     totals: RowTotals
@@ -58,7 +64,7 @@ def compare(task: PairedTask, rows: Sequence[str], progress: Callable[[str, Even
         RunFailed: The loop as written failed, so there is nothing to compare with.
     """
     comparison = PairedResults(task)
-    waiting = [row for row in LOOPS if row in rows and row != "written"]
+    waiting = [row for row in in_order(rows) if row != "written"]
     while waiting or not comparison.groups:
         with contextlib.ExitStack() as stack:
             workers = _start_group(comparison, waiting, stack, progress)
@@ -73,8 +79,8 @@ def row_environment(row: str) -> dict[str, str]:
     """
     names = environment(standard_allocator())
     names.pop(VARIABLE, None)
-    if LOOPS[row].kind != "engine":
-        names[VARIABLE] = "pool" if LOOPS[row].kind == "tuned" else "system"
+    if (kind := loop_of(row).kind) != "engine":
+        names[VARIABLE] = "pool" if kind == "tuned" else "system"
     return names
 
 
@@ -82,23 +88,29 @@ def _start_group(
     comparison: PairedResults, waiting: list[str], stack: contextlib.ExitStack, progress: Callable[[str, Event], None]
 ) -> dict[str, Workers]:
     """Start the written loop and the rows that fit beside it, at least one, and remove those from `waiting`."""
-    workers = {}
+    workers, ranks = {}, comparison.task.ranks
+    folder = stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True))
+    hosts = stack.enter_context(Hosts(ranks, rate=rate)) if (rate := comparison.task.rate) else [None] * ranks
+    numbers = itertools.count()
 
     def start(row: str) -> Event:
         progress(row, {"event": "start"})
-        launch = Launch(partial(run_row, replace(comparison.task, row=row)), row_environment(row))
-        worker = stack.enter_context(Workers([launch]))
-        (ready,) = worker.receive()
+        task = replace(comparison.task, row=row, rendezvous=f"{folder}/{next(numbers)}")
+        tasks = (replace(task, rank=rank, evaluate=task.evaluate and not rank) for rank in range(ranks))
+        variables = row_environment(row)
+        launches = [Launch(partial(run_row, own), variables, host) for own, host in zip(tasks, hosts, strict=True)]
+        worker = stack.enter_context(Workers(launches))
+        ready = worker.receive()[0]
         workers[row] = worker
         if row == "tuned":
             comparison.task = replace(comparison.task, threads=ready["threads"])
         return ready
 
     written = start("written")
-    waiting[:] = [row for row in waiting if row in written["suitable"]]
+    waiting[:] = [row for row in waiting if row not in written["unsuited"]]
     while waiting:
         # Two waves take up to twice the written loop's memory, and the running processes need room to grow.
-        needed = written["peak_resident_bytes"] * (3 if waiting[0] == "predicted" else 2)
+        needed = ranks * written["peak_resident_bytes"] * (3 if loop_of(waiting[0]).changes_update else 2)
         if len(workers) > 1 and (comparison.task.device != "cpu" or available_bytes(torch.device("cpu")) < needed):
             break
         row = waiting.pop(0)
@@ -111,9 +123,14 @@ def _measure_group(
     comparison: PairedResults, workers: dict[str, Workers], progress: Callable[[str, Event], None]
 ) -> dict[str, RowEvents]:
     def turn(row: str, number: int) -> RoundReport:
-        (event,) = workers[row].turn()
-        progress(row, event)
-        return cast("RoundReport", event)
+        events = workers[row].turn()
+        report = RoundReport(
+            samples=sum(event["samples"] for event in events),
+            seconds=max(event["seconds"] for event in events),
+            training_loss=fmean(event["training_loss"] for event in events),
+        )
+        progress(row, {"event": "round", **report})
+        return report
 
     task, failures, runs = comparison.task, comparison.failures, {}
     rounds = take_turns(
@@ -126,7 +143,7 @@ def _measure_group(
     for row, worker in workers.items():
         if row not in failures:
             with recording_failure(failures, row, baseline="written"):
-                (result,) = worker.turn()
+                result = worker.turn()[0]
                 runs[row] = RowEvents(rounds[row], result["totals"], result["flops"])
                 worker.close()  # its exit must not disturb the next row
     return runs

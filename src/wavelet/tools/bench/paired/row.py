@@ -1,11 +1,14 @@
-"""Runs one system, or *row*, of the paired benchmark in a worker process, and times one round in each turn.
+"""Runs one system, or *row*, of the paired benchmark in a process for each rank, and times a round in each turn.
 
 This file also finds the speed limit, from a job's useful FLOPs and the machine's rate of matrix products.
 """
 
+import gc
 import itertools
+import os
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from statistics import fmean
 from typing import Any
 
@@ -16,23 +19,26 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from wavelet._utils._torch.compiler import num_compiled_graphs
 from wavelet.devices import move, num_samples, tensors_in
 from wavelet.devices.allocator import allocator_in_use, install_from_environment
-from wavelet.jobs import Job
+from wavelet.jobs import Job, set_seeds
 from wavelet.jobs.loops import Loop, WavesLoop
 from wavelet.jobs.position import LoaderPosition
 from wavelet.jobs.pretrained import PretrainedJob
 from wavelet.tools.bench.bf16 import in_bf16, is_in_float32
+from wavelet.tools.bench.hosts import cores_of
 from wavelet.tools.bench.launch import pause
 from wavelet.tools.bench.matmul_precision import is_medium_faster, medium_precision
-from wavelet.tools.bench.paired.building import NUM_TRIAL_BATCHES, build_loop, choose_num_parts
-from wavelet.tools.bench.paired.named_loops import LOOPS, NamedLoop
+from wavelet.tools.bench.paired.building import NUM_TRIAL_BATCHES, build_ddp_loop, build_loop, choose_num_parts
+from wavelet.tools.bench.paired.named_loops import LOOPS, NamedLoop, loop_of
 from wavelet.tools.bench.paired.sorting import can_sort, part_counts
 from wavelet.tools.bench.paired.task import PairedTask, RoundReport, RowTotals
-from wavelet.tools.bench.worker import set_up_process
+from wavelet.tools.bench.worker import process_group, set_up_process
 from wavelet.tools.report.machine import available_cores, peak_resident_bytes
 from wavelet.tools.report.meters import seconds_of
 
 _GROUPING_WINDOW = 50
 """Batches that are sorted together, as by the length-grouped sampler of transformers."""
+_NUM_SEEDS = 2**32
+"""Seeds wrap around at NumPy's limit."""
 
 
 def run_row(task: PairedTask) -> dict[str, Any]:
@@ -41,8 +47,18 @@ def run_row(task: PairedTask) -> dict[str, Any]:
     The worker reports to the benchmark's main process and waits for its next turn after the warm-up (the event
     ``ready``) and after each round (the event ``round``). It returns the `RowTotals`, and the batches' `useful_flops`.
     """
-    named = LOOPS[task.row]
-    job = _load(task, named)
+    named = loop_of(task.row)
+    _set_up(task, named)
+    with process_group(task.rendezvous, task.rank, task.ranks):
+        result = _load_and_train(task, named)
+        gc.collect()  # as the group's last owner, DDP would wait for gloo's threads while it holds the GIL
+    return result
+
+
+def _load_and_train(task: PairedTask, named: NamedLoop) -> dict[str, Any]:
+    job = in_bf16(task.load_job()) if named.is_bf16 else task.load_job()
+    if task.ranks > 1:  # ranks that draw alike would train on neighbouring samples and drop the same activations
+        set_seeds((task.seed + task.rank) % _NUM_SEEDS)
     first, *batches = itertools.islice(LoaderPosition(job.loader), 1 + task.rounds * task.steps)
     is_medium = named.kind == "tuned" and is_medium_faster(job, [first, *batches[:NUM_TRIAL_BATCHES]])
     with medium_precision(is_medium):
@@ -50,7 +66,7 @@ def run_row(task: PairedTask) -> dict[str, Any]:
 
 
 def _train(task: PairedTask, job: Job, first: Any, batches: list[Any], *, is_medium: bool) -> dict[str, Any]:
-    named, suitable = LOOPS[task.row], _suitable_rows(job, batches)
+    named, unsuited = loop_of(task.row), _unsuited_rows(job, batches)
     if named.technique == "grouped":
         batches = length_grouped(job.loader, len(batches))
     num_parts = 1
@@ -58,11 +74,15 @@ def _train(task: PairedTask, job: Job, first: Any, batches: list[Any], *, is_med
         num_parts, _ = choose_num_parts(job, part_counts(job), [first, *batches[:NUM_TRIAL_BATCHES]])
     largest = max(batches, key=_elements)
     dynamic = len(set(map(_elements, [first, *batches]))) > 1
-    with build_loop(named, job, num_parts=num_parts, dynamic=dynamic) as loop:
+    if "update" in named.options:
+        named = replace(named, options={**named.options, "waves": task.waves})
+    is_ddp = task.ranks > 1 and named.kind != "engine"
+    loop = build_ddp_loop(named, job, first) if is_ddp else build_loop(named, job, num_parts=num_parts, dynamic=dynamic)
+    with loop:
         warmup_seconds, _ = _timed(loop, [first, largest])
         if named.kind == "tuned" and task.threads is None:
             _choose_threads(loop, min(batches, key=_elements))
-        pause("ready", peak_resident_bytes=peak_resident_bytes(), threads=torch.get_num_threads(), suitable=suitable)
+        pause("ready", peak_resident_bytes=peak_resident_bytes(), threads=torch.get_num_threads(), unsuited=unsuited)
         for start in range(0, len(batches), task.steps):
             pause("round", **_round(named, loop, batches[start : start + task.steps]))
         schedule = str(loop.engine.schedule) if isinstance(loop, WavesLoop) else None
@@ -80,7 +100,8 @@ def _train(task: PairedTask, job: Job, first: Any, batches: list[Any], *, is_med
         validation_accuracy=validation["validation_accuracy"],
         validation_samples=sum(map(num_samples, job.validation or ())) if task.evaluate else None,
     )
-    return {"totals": totals, "flops": useful_flops(job, batches) if task.row in ("written", "grouped") else None}
+    counts_flops = task.row in ("written", "grouped") and task.ranks == 1
+    return {"totals": totals, "flops": useful_flops(job, batches) if counts_flops else None}
 
 
 def length_grouped(loader: Any, count: int) -> list[Any]:
@@ -92,16 +113,18 @@ def length_grouped(loader: Any, count: int) -> list[Any]:
     return [loader.collate_fn(window[start : start + size]) for start in starts]
 
 
-def _load(task: PairedTask, named: NamedLoop) -> Job:
+def _set_up(task: PairedTask, named: NamedLoop) -> None:
     is_tuned = named.kind == "tuned"
     if is_tuned:
         install_from_environment()
-    set_up_process(task.device, (task.threads or torch.get_num_threads()) if is_tuned else None)
-    return in_bf16(task.load_job()) if named.is_bf16 else task.load_job()
+    if task.ranks > 1 and not task.rate and hasattr(os, "sched_setaffinity"):  # a simulated host has its own cores
+        os.sched_setaffinity(0, cores_of(task.rank, task.ranks))
+    threads = task.threads or torch.get_num_threads()
+    set_up_process(task.device, threads if is_tuned or task.ranks > 1 else None)
 
 
-def _suitable_rows(job: Job, batches: Sequence[Any]) -> list[str]:
-    """Return the rows that can change something about this job."""
+def _unsuited_rows(job: Job, batches: Sequence[Any]) -> list[str]:
+    """Return the rows that would change nothing about this job."""
     has_tokenizer = isinstance(job, PretrainedJob) and job.tokenizer is not None
     suits = {
         None: True,
@@ -109,7 +132,8 @@ def _suitable_rows(job: Job, batches: Sequence[Any]) -> list[str]:
         "grouped": has_tokenizer and not all(batch["attention_mask"].all() for batch in batches),
         "channels-last": any(isinstance(module, torch.nn.Conv2d) for module in job.model.modules()),
     }
-    return [row for row, loop in LOOPS.items() if suits[loop.technique] and (is_in_float32(job) or not loop.is_bf16)]
+    has_float32 = is_in_float32(job)
+    return [row for row, loop in LOOPS.items() if not suits[loop.technique] or (loop.is_bf16 and not has_float32)]
 
 
 def _round(named: NamedLoop, loop: Loop, batches: Sequence[Any]) -> RoundReport:

@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from statistics import geometric_mean, median
 from typing import NamedTuple, TypedDict
 
-from wavelet.tools.bench.paired.named_loops import LOOPS
+from wavelet._utils.turns import Spread, speedups
+from wavelet.tools.bench.paired.named_loops import in_order, loop_of
 from wavelet.tools.bench.paired.rounds import PairedResults, RowEvents
 from wavelet.tools.bench.paired.task import RoundReport, RowTotals
-from wavelet.tools.bench.turns import Spread, speedups
 
 
 class Gain(NamedTuple):
@@ -58,6 +58,8 @@ class JobSummary(TypedDict):
     job: str
     rounds: int
     steps: int
+    ranks: int
+    rate: str | None
     matmul_flops_per_second: float
     rows: dict[str, RowSummary]
     gains: dict[str, SpeedRatio]
@@ -75,11 +77,13 @@ class JobMeans(TypedDict):
 
 def summarize(results: PairedResults) -> JobSummary:
     """Summarize the measurements of one job."""
-    rows = [row for row in LOOPS if any(row in group for group in results.groups)]
+    rows = in_order(row for group in results.groups for row in group)
     return JobSummary(
         job=results.task.job,
         rounds=results.task.rounds,
         steps=results.task.steps,
+        ranks=results.task.ranks,
+        rate=results.task.rate,
         matmul_flops_per_second=max(results.matmul_rates),
         rows={row: _summarize_row(results, row) for row in rows},
         gains={name: _gain(results, gain) for name, gain in GAINS.items() if {gain.row, gain.baseline} <= set(rows)},
@@ -91,9 +95,9 @@ def summarize(results: PairedResults) -> JobSummary:
 def means(jobs: Sequence[JobSummary]) -> JobMeans:
     """Return the geometric means of the rows and gains that every job has."""
     found = JobMeans(jobs=[job["job"] for job in jobs], rows={}, gains={})
-    for row in LOOPS:
+    for row in in_order(row for job in jobs for row in job["rows"]):
         summaries = [summary for job in jobs if (summary := _row_or_stand_in(job, row))]
-        if len(summaries) == len(jobs) and any(row in job["rows"] for job in jobs):
+        if len(summaries) == len(jobs):
             found["rows"][row] = {
                 "ratio": _mean([summary["ratio"] for summary in summaries]),
                 "memory_ratio": _mean([summary["memory_ratio"] for summary in summaries]),
@@ -107,7 +111,7 @@ def means(jobs: Sequence[JobSummary]) -> JobMeans:
 
 def _row_or_stand_in(job: JobSummary, row: str) -> RowSummary | None:
     """A technique that does not suit a job, as sorting without padding, would leave the tuned loop as it is."""
-    is_unsuited = LOOPS[row].technique is not None and row not in job["rows"] and row not in job["failures"]
+    is_unsuited = loop_of(row).technique is not None and row not in job["rows"] and row not in job["failures"]
     return job["rows"].get("tuned" if is_unsuited else row)
 
 
@@ -118,14 +122,14 @@ def _mean(figures: Sequence[float | None]) -> float | None:
 def _summarize_row(results: PairedResults, row: str) -> RowSummary:
     own, written = _beside_written(results, row)
     seconds = _seconds(own)
-    if LOOPS[row].technique == "grouped":  # its rounds have other batches, so only the totals compare
+    if loop_of(row).technique == "grouped":  # its rounds have other batches, so only the totals compare
         rate = _overall_rate(own)
         speed = SpeedRatio(ratio=rate / _overall_rate(written), lowest=None, highest=None)
     else:
         rate = median(report["samples"] / took for report, took in zip(own.rounds, seconds, strict=True))
         speed = _median_and_range(_speedups(results, row))
     flops = own.flops or written.flops
-    has_limit = not LOOPS[row].is_bf16  # the rate of matrix products is that of float32
+    has_limit = not loop_of(row).is_bf16  # the rate of matrix products is that of float32
     return {
         "samples_per_second": rate,
         **speed,

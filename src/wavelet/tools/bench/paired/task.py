@@ -12,14 +12,22 @@ class PairedTask(WorkerTask):
 
     Args:
         steps: The number of batches in a round.
-        row: The row's key in `LOOPS`.
+        row: What `loop_of` takes.
         threads: The intra-op threads of a tuned row; None to find the fastest count.
+        waves: The number of waves of an asynchronous rule.
+        rate: The bandwidth of each rank's simulated link, such as ``"500mbit"``, or None for the loopback interface.
+        rendezvous: The path of a file that does not exist yet, through which the row's ranks find each other.
     """
 
     rounds: int
     steps: int
     row: str = "written"
     threads: int | None = None
+    waves: int = 2
+    ranks: int = 1
+    rate: str | None = None
+    rank: int = 0
+    rendezvous: str = ""
 
 
 class RoundReport(TypedDict):

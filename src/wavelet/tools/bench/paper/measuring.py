@@ -7,10 +7,10 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from wavelet._utils.turns import take_turns
 from wavelet.devices import bytes_of
 from wavelet.engine import Wavelet
 from wavelet.tools.bench.scripts import gather
-from wavelet.tools.bench.turns import take_turns
 from wavelet.tools.report.meters import begin_peak, read_peak, seconds_of, wait_for
 
 WITHOUT_SKIPPING_OR_KERNELS: dict[str, Any] = dict.fromkeys(

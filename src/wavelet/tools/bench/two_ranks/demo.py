@@ -6,11 +6,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from wavelet._utils.turns import take_turns
 from wavelet.devices.allocator import allocator_in_use
 from wavelet.tape.optimize import optimize
 from wavelet.tools.bench.launch import Event, send
 from wavelet.tools.bench.scripts import gather
-from wavelet.tools.bench.turns import take_turns
 from wavelet.tools.bench.two_ranks.emulated_link import EmulatedLink
 from wavelet.tools.bench.two_ranks.link import SlowLink
 from wavelet.tools.bench.two_ranks.systems import NUM_FILLING, NUM_WARM_UP, RankSystem, RankTraining, tune

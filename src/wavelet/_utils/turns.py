@@ -1,11 +1,18 @@
-"""The round loop and the statistics of every benchmark: systems take turns, and are compared round by round."""
+"""The round loop and the statistics of all that is timed: systems take turns, and are compared round by round."""
 
 import contextlib
 import statistics
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from wavelet.tools.bench.launch import RunFailed
+
+class RunFailed(Exception):
+    """A worker failed. `reason` is one line, `details` the worker's traceback or the end of what it printed."""
+
+    def __init__(self, reason: str, details: str = "") -> None:
+        super().__init__(reason)
+        self.reason = reason
+        self.details = details
 
 
 def take_turns[Key: Hashable, Value](

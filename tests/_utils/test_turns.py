@@ -2,9 +2,8 @@
 
 import pytest
 
+from wavelet._utils.turns import RunFailed, Spread, speedups, take_turns
 from wavelet.tools.bench import scripts
-from wavelet.tools.bench.launch import RunFailed
-from wavelet.tools.bench.turns import Spread, speedups, take_turns
 
 
 def test_every_system_takes_every_place():
