@@ -225,3 +225,14 @@ def on_ranks(folder):
 def test_two_ranks_predict_in_the_same_order_and_decide_for_themselves(tmp_path):
     pytest.importorskip("tests.integrations.test_derived_trainers")  # whose skip would fail the ranks
     command(tmp_path, function=on_ranks)
+
+
+def test_under_the_launcher_a_taggers_predictions_repeat_no_layer_but_the_last(tmp_path, capsys):
+    made = trainer(Trainer, tmp_path, tagger(), padded_texts())
+    wanted = made.predict(padded_texts()).predictions
+    with wavelet.patch():
+        torch.testing.assert_close(made.predict(padded_texts()).predictions, wanted, rtol=1e-4, atol=1e-5)
+        SUMMARY.report()
+    printed = capsys.readouterr().err
+    assert "Linear layers: 100% " in printed
+    assert "Replays: 2" in printed

@@ -145,6 +145,8 @@ def until(happened, *processes):
 
 def forked_worker(command, *, encoding, **options):
     """`subprocess.Popen` for the workers of ``wavelet bench``."""
+    if command[0] != sys.executable:  # no fork enters a simulated host
+        return subprocess.Popen(command, encoding=encoding, **options)
     _, _, module = command
     return Process(_serve_as, module, **options)
 

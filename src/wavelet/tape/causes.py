@@ -14,6 +14,7 @@ SHOWS_ALL_TOKENS = "the model gets a cache or returns its attention weights"
 SHARED = "several threads call the model"
 SUBCLASSED = "the class of its weights changes what torch's operators do"
 PAUSED = "replays have paused the skipping"
+ON_TRIAL = "an evaluation first tries it in the last layer alone"
 NO_PADDING = "no padding was found"
 
 _NOTHING = "Nothing can be gained here."
@@ -31,7 +32,7 @@ ADVICE = {
     SUBCLASSED: _NOTHING,
     NO_PADDING: "If the samples are padded, give the model their mask. Otherwise there is nothing to skip.",
 }
-"""For each cause that does not say itself what to do. `PAUSED` has the advice of its replays."""
+"""For the causes that need it. `PAUSED` has the advice of its replays, and `ON_TRIAL` passes."""
 
 AGAINST_REPLAYS = "If that line need not read the padding, select the real tokens first."
 AGAINST_LIBRARYS_REPLAYS = "A library reads the padding there, so nothing can be gained by skipping it."

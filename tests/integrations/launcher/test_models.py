@@ -126,12 +126,38 @@ def test_models_that_one_line_makes_in_a_loop_share_a_part_of_the_summary(summar
     assert summary().startswith("Wavelet, in training:\n  Optimized forwards: 3\n")
 
 
-@pytest.mark.parametrize("exports", [False, True])
-def test_an_evaluation_that_loses_by_its_replays_gets_the_switch(exports, summary):
+def evaluated(read, num_batches, summary):
+    """Return the share of the multiplications, and the summary."""
     model, batch = Text().eval(), texts()
+    wanted = read(model, batch).detach()
     with wavelet.patch(), torch.no_grad():
-        logits(model, batch).numpy() if exports else next_token(model, batch)
-    assert ("--no-fast-evaluation" in summary()) == exports
+        for _ in range(num_batches):
+            torch.testing.assert_close(read(model, batch), wanted, rtol=1e-4, atol=1e-5)
+    printed = summary()
+    return int(re.search(r"Linear layers: (\d+)%", printed)[1]), printed
+
+
+@pytest.mark.parametrize("num_batches", [1, 4, 50])
+def test_an_evaluation_that_exports_every_position_does_the_plain_loops_work(num_batches, summary):
+    share, printed = evaluated(lambda *given: torch.tensor(logits(*given).tolist()), num_batches, summary)
+    assert share == 100
+    assert "--no-fast-evaluation" not in printed
+
+
+def test_another_evaluation_skips_in_all_layers_after_its_first_batches(summary):
+    first, later = (evaluated(next_token, count, summary)[0] for count in (1, 10))
+    assert later < first - 10
+
+
+def test_an_evaluation_that_loses_by_its_replays_gets_the_switch(summary):
+    def read_inside(model, batch):
+        layer = model.layers[-1]
+        with layer.register_forward_hook(lambda _, __, output: output + 0 * output.mean()):
+            return next_token(model, batch)
+
+    share, printed = evaluated(read_inside, 5, summary)
+    assert share > 100
+    assert "--no-fast-evaluation" in printed
 
 
 def test_images_get_the_kernels():

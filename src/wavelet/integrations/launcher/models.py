@@ -63,7 +63,7 @@ class ScriptModels:
     def optimized(self) -> Iterator[None]:
         """Surround the life of the launcher's patch."""
         SUMMARY.watch(training=self._training, evaluation=self._evaluation)
-        self._adopter = Adopter(self._switches)
+        self._adopter = Adopter(self._switches, tries_evaluations=True)
         add_step_listener(self._note_step)
         try:
             on_gpu = FUSED_ADAM_ON_GPU.applied() if self._switches.skip else nullcontext()

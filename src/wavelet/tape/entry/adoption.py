@@ -5,11 +5,13 @@ from torch import nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from wavelet._utils._torch.interception import without_modes
+from wavelet._utils._torch.modules import parameter_table
 from wavelet.devices.allocator import MemoryReuse, install_from_environment
 from wavelet.model.compiling import has_compiled_parts
 from wavelet.tape import causes
 from wavelet.tape.entry.scopes import Claim
 from wavelet.tape.forward import ModelState
+from wavelet.tape.hints.learning import layer_of
 from wavelet.tape.optimize import keep_patched, new_state
 from wavelet.tape.savings import Savings
 from wavelet.tape.switches import Switches
@@ -19,9 +21,14 @@ class Adopter:
     """Keeps the states of models that are not marked, so that their copies and pickles have nothing of Wavelet's.
 
     Torch stays patched while it lives. The pool allocator is used from its first model with weights on the CPU on.
+
+    Args:
+        tries_evaluations: Whether an evaluation on a CPU first skips only in its last layer, which costs the gain
+            of one or two batches, and spares one that exports every position its replays.
     """
 
-    def __init__(self, switches: Switches, *, allows_programs: bool = True) -> None:
+    def __init__(self, switches: Switches, *, allows_programs: bool = True, tries_evaluations: bool = False) -> None:
+        self._tries_evaluations = tries_evaluations
         self._switches, self._allows_programs = switches, allows_programs
         self._adopted = WeakIdKeyDictionary()  # each module's state and obstacle, or None if it has no weights
         self._reuse = MemoryReuse()
@@ -62,3 +69,6 @@ class Adopter:
         if is_on_cpu:
             install_from_environment()
             self._reuse.start()
+            layers = [module for module in model.modules() if isinstance(module, nn.Linear)]
+            if self._tries_evaluations and layers and (weight := parameter_table(layers[-1]).get("weight")) is not None:
+                state.evaluation.last_layer = layer_of(weight)

@@ -26,7 +26,7 @@ from wavelet.tape.boundaries import types_in_hooks
 from wavelet.tape.entry.mode import inside, without_mode
 from wavelet.tape.entry.scopes import MARK, Claim, scope_of
 from wavelet.tape.forward import ForwardPass, ModelState, here
-from wavelet.tape.hints.learning import layer_of
+from wavelet.tape.hints.learning import Trial, layer_of
 from wavelet.tape.hints.padding import CallFrame, named_tensors
 from wavelet.tape.images.gate import are_large_images
 from wavelet.tape.kernels import repeated_masks
@@ -123,10 +123,19 @@ def _call_outermost(original: _Call, module: Any, claim: Claim, args: Any, kwarg
         if forward.programs is not None:
             forward.programs.finish()
         forward.forget_masks()
-        has_tokens = not all(tensor.dtype.is_floating_point for tensor in tensors)
-        if not forward.has_lazy_layers and not is_passive and (has_tokens or forward.paused):
-            cause = against_packing or forward.against_packing
-            savings.unskipped[cause or (causes.PAUSED if forward.paused else causes.NO_PADDING)] += 1
+        if not forward.has_lazy_layers and not is_passive:
+            has_tokens = not all(tensor.dtype.is_floating_point for tensor in tensors)
+            _note_unpacked(forward, against_packing or forward.against_packing, has_tokens=has_tokens)
+
+
+def _note_unpacked(forward: ForwardPass, cause: str, *, has_tokens: bool) -> None:
+    paused = forward.paused
+    if isinstance(paused, Trial) and paused.layer is not None:
+        forward.experience.note_unpacked(paused)
+        if has_tokens:
+            forward.savings.unskipped[cause or causes.ON_TRIAL] += 1
+    elif has_tokens or paused:
+        forward.savings.unskipped[cause or (causes.PAUSED if paused else causes.NO_PADDING)] += 1
 
 
 def _may_be_repeated(module: nn.Module, obstacle: str) -> bool:

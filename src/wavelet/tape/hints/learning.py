@@ -1,6 +1,6 @@
 """What a model's earlier forwards suggest about its next. All of it is a hint, which can cost time but no value."""
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Container, Hashable, Sequence
 from typing import Any, NamedTuple
 
 from torch import Size, Tensor, nn
@@ -11,11 +11,25 @@ _PATIENCE = 2
 """A replay after at least so many forwards without one starts no pause. Those forwards have paid for it."""
 _MEMORY = 100
 """The forwards after which all layers wait again, since the need for all their rows may have passed."""
+_NUM_TRIALS = 2
+"""The Trainer reads its first batch's results only when it joins them to those of the second."""
 
 
 class _Pause(NamedTuple):
     end: int
     length: int
+
+
+class Trial:
+    """The layers that must not begin to pack while only the last may, or none. It notes which one asks last."""
+
+    def __init__(self, layer: Hashable | None) -> None:
+        self.layer = layer
+        self.last_asked: Hashable | None = None
+
+    def __contains__(self, layer: Hashable) -> bool:
+        self.last_asked = layer
+        return layer != self.layer
 
 
 class Experience:
@@ -24,23 +38,43 @@ class Experience:
     Attributes:
         num_forwards: The number of forwards so far, which is also the number of the next.
         needing_all_rows: The layers whose result was needed for every real token. They compute it at once.
+        last_layer: If it is known, the other layers pack only after this one has done so without a replay. It waits
+            until its rows are needed, so a replay repeats next to nothing, and a program that reads every position of
+            its result does no more work than the plain loop.
     """
 
     def __init__(self) -> None:
         self.num_forwards = 0
         self.needing_all_rows: set[Hashable] = set()
         self._pauses: dict[Hashable, _Pause] = {}
+        self.last_layer: Hashable | None = None
+        self._num_trials_left = _NUM_TRIALS
 
-    def begin_forward(self) -> frozenset[Hashable]:
+    def begin_forward(self) -> Container[Hashable]:
         """Count a forward, and return the layers at which it must not begin to pack."""
         number = self.num_forwards
         self.num_forwards += 1
         if number % _MEMORY == 0:
             self.needing_all_rows.clear()
-        return frozenset(layer for layer, pause in list(self._pauses.items()) if number < pause.end)
+        paused = frozenset(layer for layer, pause in list(self._pauses.items()) if number < pause.end)
+        if self.last_layer is None or not self._num_trials_left:
+            return paused
+        if self.last_layer in paused:
+            return Trial(None)
+        self._num_trials_left -= 1
+        return Trial(self.last_layer)
+
+    def note_unpacked(self, trial: Trial) -> None:
+        """End a trial whose layer has no tokens, as a classifier's, or begin it anew if another layer has come last."""
+        if self.num_forwards == 1 and trial.last_asked not in (None, trial.layer):
+            self.last_layer, self._num_trials_left = trial.last_asked, _NUM_TRIALS
+        else:
+            self._num_trials_left = 0
 
     def note_replay(self, layer: Hashable, forward_number: int) -> None:
         """Pause a layer that a replay has repeated, for longer if its last pause has only just ended."""
+        if layer == self.last_layer:
+            self._num_trials_left = _NUM_TRIALS
         last = self._pauses.get(layer)
         if last is not None and forward_number < last.end:  # that pause already covers this forward
             return

@@ -156,11 +156,14 @@ def _period_of(strategy: str) -> int:
     from wavelet.exchange.parsing import complete_choice_of
 
     made = complete_choice_of(strategy)
-    made()  # which checks the arguments' values
     call = inspect.signature(made.func).bind(*made.args, **made.keywords)
     call.apply_defaults()
     period = call.arguments.get("period")
-    return period if isinstance(period, int) else 1
+    if not isinstance(period, int):
+        return 1
+    if period < 1:
+        raise ValueError(f"{strategy} makes no sense: give a period of at least one update")
+    return period
 
 
 def _rows_on_ranks(rows: Sequence[str], *, are_named: bool) -> list[str]:
