@@ -189,9 +189,20 @@ def test_a_loss_module_that_takes_texts_leaves_the_decision_to_its_model(monkeyp
     assert_same(lambda loss: gradients(loss, loss([["a question"], ["an answer"]], torch.ones(1))), Tokenizing)
 
 
-def test_offloaded_activations_are_not_called_checkpointed():
+@pytest.mark.parametrize("read", [of_real, of_all])
+@pytest.mark.parametrize("pin_memory", [False, True])
+def test_activations_that_torch_offloads_skip(read, pin_memory):
+    def program(model):
+        with torch.autograd.graph.save_on_cpu(pin_memory):
+            loss = read(run(model))
+        return gradients(model, loss)
+
+    assert (assert_same(program, replays=read is of_all).computed < 1) == (read is of_real)
+
+
+def test_other_hooks_for_saved_tensors_are_not_called_checkpointing():
     model = wavelet.optimize(Encoder())
-    with torch.autograd.graph.save_on_cpu():
+    with torch.autograd.graph.saved_tensors_hooks(torch.clone, torch.clone):
         run(model)
     (cause,) = wavelet.savings(model).unskipped
     assert "offloading" in cause

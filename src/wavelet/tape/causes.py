@@ -8,7 +8,7 @@ OBSERVED = "a mode, a transform or a tracer watches the operators"
 GENERATES = "generation has many small forwards, which would lose time"
 TURNED_OFF = "skipping is turned off"
 CHECKPOINTED = "the model is checkpointed as a whole"
-OFFLOADED = "hooks for saved tensors surround the model, as for offloading its activations"
+OFFLOADED = "hooks for saved tensors surround the model, as for offloading, and would see other tensors"
 SHARDED = "FSDP frees each weight after its use, and a replay would need it"
 SHOWS_ALL_TOKENS = "the model gets a cache or returns its attention weights"
 SHARED = "several threads call the model"
@@ -25,7 +25,7 @@ ADVICE = {
     OBSERVED: _NOTHING,
     GENERATES: _NOTHING,
     CHECKPOINTED: "Checkpoint the layers inside the model instead.",
-    OFFLOADED: "If the smaller activations of the real tokens fit in memory, do without those hooks.",
+    OFFLOADED: "Offload with torch.autograd.graph.save_on_cpu, or see whether the real tokens fit without it.",
     SHARDED: "If the model fits on each rank, DDP skips the padding.",
     SHOWS_ALL_TOKENS: "If you need neither, pass no past_key_values and no output_attentions.",
     SHARED: "Call it from one thread.",

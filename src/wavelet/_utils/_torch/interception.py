@@ -56,6 +56,14 @@ def has_users_saved_tensor_hooks() -> bool:
     return saved_tensor_hooks() is not None and not is_in_checkpoint()
 
 
+def is_saving_on_cpu() -> bool:
+    """Whether the innermost hooks are those of ``save_on_cpu``, which only move tensors and keep no state."""
+    hooks = saved_tensor_hooks()
+    pack = None if hooks is None else hooks[0]
+    is_torchs = getattr(pack, "__module__", None) == torch.autograd.graph.__name__
+    return is_torchs and getattr(pack, "__qualname__", "").startswith("save_on_cpu.")
+
+
 def has_forward_derivatives() -> bool:
     """Whether tensors may carry the tangents of ``torch.autograd.forward_ad``."""
     return forward_ad._current_level >= 0

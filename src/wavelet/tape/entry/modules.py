@@ -15,8 +15,9 @@ from wavelet._utils._torch.ambient import dynamo_callback, has_usual_dispatch, n
 from wavelet._utils._torch.interception import (
     has_forward_derivatives,
     has_users_saved_tensor_hooks,
+    is_in_checkpoint,
     is_in_transform,
-    saved_tensor_hooks,
+    is_saving_on_cpu,
 )
 from wavelet._utils._torch.modules import child_table, forward_hooks_of, has_any_hooks, is_cache, parameter_table
 from wavelet._utils._torch.replacements import replaced_operator
@@ -187,9 +188,9 @@ def _against_packing(model: ModelState, *, shows_all_tokens: bool) -> str:
         return causes.TURNED_OFF
     if model.note_caller():  # a weight that a tape shares moves when it is written, perhaps while a thread reads it
         return causes.SHARED
-    if has_users_saved_tensor_hooks():
+    if has_users_saved_tensor_hooks() and not is_saving_on_cpu():
         return causes.OFFLOADED
-    if saved_tensor_hooks() is not None or here.block is not None:  # a recomputation would not get the same hints
+    if is_in_checkpoint() or here.block is not None:  # a recomputation would not get the same hints
         return causes.CHECKPOINTED
     return causes.SHOWS_ALL_TOKENS if shows_all_tokens else ""
 
