@@ -235,5 +235,6 @@ def test_under_the_launcher_a_taggers_predictions_repeat_no_layer_but_the_last(t
         torch.testing.assert_close(made.predict(padded_texts()).predictions, wanted, rtol=1e-4, atol=1e-5)
         SUMMARY.report()
     printed = capsys.readouterr().err
-    assert int(re.search(r"Linear layers: (\d+)%", printed)[1]) <= 102, "the loss has needed rows of the last"
+    sizes = [layer.weight.numel() for layer in made.model.modules() if isinstance(layer, torch.nn.Linear)]
+    assert int(re.search(r"Linear layers: (\d+)%", printed)[1]) <= 100 * (1 + sizes[-1] / sum(sizes))
     assert "Replays: 2" in printed
