@@ -1,8 +1,10 @@
 """Tokenizes examples for a Hugging Face model, and pads them into batches."""
 
+from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain, groupby
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 import torch
@@ -183,11 +185,16 @@ def _chat_samples(chats: Sequence[Chat], tokenizer: Any) -> Iterator[Sample | No
             else:
                 spans = [(len(text) - len(chat[-1].content + (tokenizer.eos_token or "")), len(text))]
             labels = [
-                token if any(first < end and begin < last for begin, end in spans) else IGNORED
-                for token, (first, last) in zip(tokens, offsets, strict=True)
+                token if _overlaps(spans, *offset) else IGNORED for token, offset in zip(tokens, offsets, strict=True)
             ]
             has_answer = any(label != IGNORED for label in labels[1:])
             yield Sample(tokens, labels) if has_answer else None
+
+
+def _overlaps(spans: _Spans, first: int, last: int) -> bool:
+    """Whether the characters of a token meet one of some ascending spans."""
+    index = bisect_right(spans, first, key=itemgetter(1))
+    return index < len(spans) and spans[index][0] < last
 
 
 def _check_system_is_written(chat: Chat, tokenizer: Any) -> None:
