@@ -30,7 +30,8 @@ _RANK_VARIABLES = ("RANK", "LOCAL_RANK", "NODE_RANK")
 """The environment variables in which torchrun and Lightning give the rank. At exit the process group may be gone."""
 _NO_MODEL = (
     "Wavelet: the launcher has found no model to optimize in this process. It leaves compiled code alone, and models "
-    "for which the script calls Wavelet itself."
+    "for which the script calls Wavelet itself. If the script trains in processes that it starts, put wavelet run into "
+    "their command, or call wavelet.patch() there."
 )
 _OF_TRAINER = "The trainer's model"
 _EVALUATION_LOSES = "  Replays have cost more than was saved. With --no-fast-evaluation, torch evaluates alone."
@@ -79,6 +80,7 @@ class ExitSummary:
         self._process: int | None = None  # the id of the process that reports, unlike its forks
         self._is_first_rank = True
         self.failure: BaseException | None = None
+        self.is_left_to_children = False  # which have the launcher, and print their own summary
 
     @contextmanager
     def counting(self) -> Iterator[None]:
@@ -126,7 +128,7 @@ class ExitSummary:
         lines = list(self._lines())
         self._batches, self._watched, self._evaluated = _EngineBatches(), defaultdict(list), None
         self._waves, self._waiting = [], 0.0
-        if not lines and self._num_patches and self.failure is None and not _is_worker():
+        if not lines and self._num_patches and self.failure is None and not (_is_worker() or self.is_left_to_children):
             lines = [_NO_MODEL]
         has_other_rank = any(os.environ.get(name, "0") not in ("0", "-1") for name in _RANK_VARIABLES)
         is_main = self._process == os.getpid() and self._is_first_rank and not has_other_rank

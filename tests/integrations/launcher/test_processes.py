@@ -117,6 +117,33 @@ def test_an_installed_command_is_run_like_a_script(tmp_path):
     assert (done.stdout, "Wavelet" in done.stderr) == ("['--epochs', '3']\n", True)
 
 
+LAUNCHED = """
+import sys, torch
+from torch import nn
+nn.Linear(512, 512)(torch.ones(8, 64, 512)).sum().backward()
+print(sys.argv[1:])
+"""
+
+
+@pytest.mark.parametrize("script", [["train.py"], ["-m", "train"], ["-m", "wavelet", "run", "--no-skip", "train.py"]])
+def test_the_processes_of_accelerate_get_the_launcher_once(script, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text(LAUNCHED)
+    launch = "-m", "accelerate.commands.accelerate_cli", "launch", "--cpu"
+    done = python("-m", "wavelet", "run", *launch, *script, "--epochs", 3)
+    assert done.stdout == "['--epochs', '3']\n"
+    assert done.stderr.count("Optimized forwards: 1") == 1
+    assert "found no model" not in done.stderr
+
+
+def test_trls_command_trains_with_the_launcher(tmp_path):
+    pytest.importorskip("trl")
+    (script := tmp_path / "train.py").write_text(LAUNCHED)
+    source = f"from trl.cli import accelerate_launcher as cli\ncli.launch_training_script({str(script)!r}, [], [])"
+    (tmp_path / "command.py").write_text(source)
+    assert "Optimized forwards: 1" in python("-m", "wavelet", "run", tmp_path / "command.py").stderr
+
+
 PROFILING = """
 import torch
 

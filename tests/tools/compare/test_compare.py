@@ -16,13 +16,15 @@ from wavelet.tools.compare.runs import ProbedRun
 from wavelet.tools.compare.verdict import describe, judge
 
 SCRIPT = """
-import atexit, os, pathlib, sys
+import atexit, os, pathlib, subprocess, sys
 import numpy
 import torch
 import torch.distributed as dist
 from torch import nn
 
 way = sys.argv[1]
+if way == "child":
+    sys.exit(subprocess.run([sys.executable, __file__, "loop"]).returncode)
 if "RANK" in os.environ:
     dist.init_process_group("gloo")
 if way == "unseeded":
@@ -103,6 +105,12 @@ def test_a_script_that_seeds_itself_anew_is_not_blamed_on_wavelet(tmp_path):
     process, result = compared(tmp_path, "unseeded")
     assert process.returncode == 0
     assert "different weights" in result["gradient"]["not_compared"]
+
+
+def test_a_script_that_trains_in_a_process_without_the_launcher_is_refused(tmp_path):
+    process, result = compared(tmp_path, "child")
+    assert (process.returncode, result) == (1, None)
+    assert "neither run has had Wavelet" in process.stderr
 
 
 def test_a_script_with_fewer_updates_ends_by_itself(tmp_path):

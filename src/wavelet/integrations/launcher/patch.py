@@ -9,9 +9,10 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 from wavelet._utils.text.quantities import quantity
+from wavelet.integrations.launcher.children import wrappers_for_children
 from wavelet.integrations.launcher.first_call import before_first_module_call
 from wavelet.integrations.launcher.imports import watching_imports
-from wavelet.integrations.launcher.strategies import restart_wrappers, strategy_wrappers
+from wavelet.integrations.launcher.strategies import strategy_wrappers
 from wavelet.integrations.launcher.trainers import training_wrapper
 from wavelet.integrations.launcher.wrapping import FrameworkPatch, Wrapper, warn_of_budget
 from wavelet.integrations.summary import SUMMARY
@@ -99,11 +100,11 @@ class ScriptPatch(FrameworkPatch):
 
 
 class CommandPatch(ScriptPatch):
-    """The patch of ``wavelet run``. Ranks that Lightning starts get the same options."""
+    """The patch of ``wavelet run``. The processes that Lightning or Accelerate starts get the same options."""
 
     def __init__(self, options: dict[str, Any]) -> None:
         flags = [flag_for(name, value) for name, value in options.items()]
-        super().__init__(options, restart_wrappers(["-m", "wavelet", "run", *flags]))
+        super().__init__(options, wrappers_for_children(flags))
 
 
 def patch(

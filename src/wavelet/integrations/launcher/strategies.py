@@ -1,11 +1,11 @@
-"""The launcher's wrappers for Lightning, which restart its ranks, and under a budget replace its strategy.
+"""The launcher's wrappers for Lightning, which under a budget replace its strategy.
 
 Both ``lightning.pytorch`` and ``pytorch_lightning`` are wrapped. A wrapper gets the active ``patch``, which holds the
 engine's options, then Lightning's original function, and then the arguments of the call.
 """
 
 import inspect
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
@@ -14,7 +14,6 @@ from wavelet.integrations.launcher.wrapping import FrameworkPatch, Wrapper, warn
 from wavelet.integrations.schedule_log import ScheduleLog
 
 _PACKAGES = {"lightning": "lightning.pytorch", "pytorch_lightning": "pytorch_lightning"}
-_FABRIC_PACKAGES = "lightning.fabric", "lightning_fabric"
 _DEFAULT_NAMES = ("auto", "ddp")
 """The second only spells out what the first chooses for several devices."""
 _OWN_STRATEGY = "_wavelet_has_own_strategy"
@@ -29,28 +28,6 @@ def strategy_wrappers() -> Iterator[Wrapper]:
     for framework, package in _PACKAGES.items():
         yield Wrapper(f"{package}.trainer.connectors.accelerator_connector", "_AcceleratorConnector.__init__", _choose)
         yield Wrapper(f"{package}.trainer.trainer", "Trainer._run", partial(_run, framework))
-
-
-def restart_wrappers(launcher: Sequence[str]) -> Iterator[Wrapper]:
-    """Yield those that put ``launcher`` after ``python`` where Lightning restarts the script for the other ranks.
-
-    Under a budget, a rank without Wavelet would also call other collectives than the first one.
-    """
-
-    def launched(command: Sequence[str]) -> list[str]:
-        python, *script = command
-        return [python, *launcher, *script]
-
-    def basic(_: FrameworkPatch, plain: Callable[..., Any]) -> list[str]:
-        return launched(plain())
-
-    def under_hydra(_: FrameworkPatch, plain: Callable[..., Any], local_rank: int) -> tuple[list[str], str]:
-        command, folder = plain(local_rank)
-        return launched(command), folder
-
-    for package in (*_PACKAGES.values(), *_FABRIC_PACKAGES):
-        yield Wrapper(f"{package}.strategies.launchers.subprocess_script", "_basic_subprocess_cmd", basic)
-        yield Wrapper(f"{package}.strategies.launchers.subprocess_script", "_hydra_subprocess_cmd", under_hydra)
 
 
 def _choose(_: FrameworkPatch, plain: Callable[..., None], connector: Any, /, *args: Any, **kwargs: Any) -> None:

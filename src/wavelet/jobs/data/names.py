@@ -4,8 +4,8 @@ import re
 import unicodedata
 from collections import Counter
 from collections.abc import Collection, Sequence
-from functools import lru_cache
 from typing import Any, NamedTuple
+from weakref import WeakValueDictionary
 
 from wavelet._utils.text.terminal import quoted
 from wavelet.jobs.data.values import as_number
@@ -43,8 +43,8 @@ PLACEHOLDER = "?"
 """Marks the part of a suggested command-line option that the user must fill in."""
 
 _MAX_NAME_LENGTH = 1000
-_NUM_REMEMBERED_NAMES = 1024
-"""The cache size of `column_name`. JSON records repeat their keys, and so share one cached object per key."""
+_NAMES_IN_USE: WeakValueDictionary[str, str] = WeakValueDictionary()
+"""JSON records repeat their keys, and so share one object per key. A cache of a fixed size would fail wide rows."""
 IDENTIFYING_NAME = re.compile(
     r"(.*_)?(id|idx|uid|uuid|guid|index|hash|url|link|date|time|timestamp)|(created|updated)(_at)?"
     r"|unnamed:_\d+|_index_level_\d+_"
@@ -117,13 +117,14 @@ def normalize(name: str) -> str:
     return re.sub(r"[\s_-]+", "_", unicodedata.normalize("NFC", name).strip()).casefold()
 
 
-@lru_cache(maxsize=_NUM_REMEMBERED_NAMES)
 def column_name(cell: str) -> str:
     """Return the normalized name of a column, from which `as_written` gets the user's spelling back.
 
     ``cell`` is the column's name as it is written, such as a cell of a table's header.
     """
-    name = _ColumnName(normalize(cell))
+    if (known := _NAMES_IN_USE.get(cell)) is not None:
+        return known
+    name = _NAMES_IN_USE[cell] = _ColumnName(normalize(cell))
     name.written = " ".join(cell.split())
     return name
 

@@ -20,6 +20,11 @@ _NOTICE = (
     "wavelet compare: the script runs twice, first under python and then under wavelet run. Each run is killed after "
     "{} updates, so that no finally block or exit handler runs. What it saves before then is saved by both runs."
 )
+_HAS_LAUNCHER = "both runs have had Wavelet: leave wavelet run out of the script's command."
+_LACKS_LAUNCHER = (
+    "neither run has had Wavelet, since the script trains in a process that it starts: compare what that process "
+    "runs, as with torchrun -m wavelet compare."
+)
 _INTERRUPTED = 130
 
 
@@ -53,6 +58,9 @@ def compare(arguments: Sequence[str]) -> int:
         return _INTERRUPTED
     if plain is None or ours is None:
         return 0
+    if plain.record.has_launcher or not ours.record.has_launcher:
+        print(f"wavelet compare: {_HAS_LAUNCHER if plain.record.has_launcher else _LACKS_LAUNCHER}", file=sys.stderr)
+        return 1
     verdict = judge(plain, ours, changes_update="update" in launch.options or "exchange" in launch.options)
     if result_file is not None:
         result_file.write({"command": "compare", "script": script, "flags": flags, **asdict(verdict)})

@@ -101,7 +101,10 @@ class _Probe:
     def _before_first_step(self, optimizer: Optimizer, has_closure: bool) -> None:
         import torch.distributed as dist
 
+        from wavelet.integrations.launcher.patch import CommandPatch
+
         assert self._first is not None
+        self._record.has_launcher = CommandPatch.active() is not None
         self._record.seconds = [0.0 if self._began is None else time.perf_counter() - self._began]
         self._is_first_rank = not (dist.is_available() and dist.is_initialized() and dist.get_rank())
         self._first.before_step(optimizer, has_closure=has_closure, saves=self._is_first_rank)

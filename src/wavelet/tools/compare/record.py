@@ -12,6 +12,7 @@ class Record:
         peak_bytes: The GPU's reserved memory, or else the process's resident memory.
         weights, inputs: Checksums of the first weights, and of the first training forward's tensors.
         rounding: The coarsest arithmetic of the first update, as a key of `verdict.TOLERANCES`.
+        has_launcher: Whether the process that steps has the launcher.
     """
 
     device: str = "cpu"
@@ -20,3 +21,4 @@ class Record:
     weights: int = 0
     inputs: int = 0
     rounding: str = "float32"
+    has_launcher: bool = False

@@ -90,12 +90,13 @@ def describe(verdict: ScriptVerdict) -> str:
     table.row("Peak memory (MiB)", *(mebibytes(run.peak_bytes) for run in runs))
     steps = verdict.steps_to_repay
     repaid = "which no gain repays" if steps is None else f"repaid after {steps} step{'s' * (steps != 1)}"
+    start_up = f"{verdict.start_up_seconds:.1f} s, {repaid}" if round(verdict.start_up_seconds, 1) else "none"
     return "\n".join(
         [
             as_text(table).rstrip(),
             "",
             f"Speed: {verdict.speed:.2f} times that under python",
-            f"Start-up cost: {verdict.start_up_seconds:.1f} s, {repaid}",
+            f"Start-up cost: {start_up}",
             f"First gradient: {_describe_gradient(verdict.gradient)}",
         ]
     )
