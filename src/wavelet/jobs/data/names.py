@@ -67,7 +67,7 @@ class TemplateName(str):
 class _ColumnName(str):
     """A normalized name that remembers how its file spells it, and is spelled so in every formatted message."""
 
-    __slots__ = ("written",)
+    __slots__ = "__weakref__", "written"
     written: str
 
     def __format__(self, spec: str) -> str:
