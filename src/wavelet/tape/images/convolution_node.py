@@ -19,6 +19,9 @@ from wavelet.tape.images.gradients import Gradients, for_node, for_torch, is_ord
 from wavelet.tape.images.hidden import is_dropped
 from wavelet.tape.images.origins import Origin
 
+_MIN_WEIGHTS_PER_INPUT = 3
+"""From this ratio of sizes on, torch takes longer to put the weight into channels-last than that layout saves."""
+
 
 class ConvolutionSettings(NamedTuple):
     """The options of ``torch.convolution``, in its order."""
@@ -76,6 +79,9 @@ class KernelConvolution(SelfContainedFunction):
         else:
             ctx.norm_settings, ctx.activation = origin.steps.norm.settings, origin.steps.activation
             ctx.save_for_backward(images, weight, origin.source, origin.steps.norm.statistics)
+        if _is_mostly_weight(plan, images, weight):
+            result = torch.convolution(with_usual_strides(images), weight, bias, *plan.settings)
+            return with_channels_last_strides(result)
         images = with_channels_last_strides(images)
         if plan.algorithm is None:
             return torch.convolution(images, weight, bias, *plan.settings)
@@ -110,6 +116,11 @@ class KernelConvolution(SelfContainedFunction):
         return grad_images, grad_weight, gradient.sum((0, 2, 3)) if needs_bias else None, None, None
 
 
+def _is_mostly_weight(plan: ConvolutionPlan, images: Tensor, weight: Tensor) -> bool:
+    """Whether torch should convolve in the plain loop's layout, as for the deep layers of a small batch."""
+    return plan.algorithm is None and plan.is_converted and weight.numel() >= _MIN_WEIGHTS_PER_INPUT * images.numel()
+
+
 def _in_channels_last(
     plan: ConvolutionPlan, gradient: Tensor, images: Tensor, weight: Tensor, needs: Needs, origin: Normalized | None
 ) -> ConvolutionGradients:
@@ -124,6 +135,10 @@ def _in_channels_last(
             if found := plan.algorithm.gradients_behind(gradient, norm.images, unnormalized, weight, needs):
                 return found
         images = origin.compute(plan.kernels)
+    if _is_mostly_weight(plan, images, weight):
+        gradient, images = with_usual_strides(gradient), with_usual_strides(images)
+        grad_images, grad_weight = plan.settings.gradients(gradient, images, weight, needs)
+        return None if grad_images is None else with_channels_last_strides(grad_images), grad_weight
     return (plan.algorithm or plan.settings).gradients(gradient, with_channels_last_strides(images), weight, needs)
 
 

@@ -1,0 +1,27 @@
+"""A convolution whose weight is much larger than its input runs in the plain loop's layout."""
+
+import copy
+from unittest import mock
+
+import pytest
+import torch
+from torch import nn
+
+import wavelet
+
+
+@pytest.mark.parametrize("kind", [nn.Conv2d, nn.ConvTranspose2d])
+@pytest.mark.parametrize(("side", "is_channels_last"), [(4, False), (32, True)])
+def test_the_layout_follows_the_sizes(kind, side, is_channels_last, large_models):
+    torch.manual_seed(0)
+    plain = nn.Sequential(nn.Conv2d(64, 128, 3, padding=1), nn.ReLU(), kind(128, 128, 4, 2, 1), nn.BatchNorm2d(128))
+    model, images = wavelet.optimize(copy.deepcopy(plain)), torch.randn(2, 64, side, side)
+    with mock.patch("torch.convolution", wraps=torch.convolution) as convolution:
+        found = model(images)
+    wanted = plain(images)
+    for result in found, wanted:
+        (result * torch.linspace(-1, 1, result.size(3))).mean().backward()
+    assert convolution.call_args.args[0].is_contiguous() != is_channels_last
+    torch.testing.assert_close(found + 0, wanted, rtol=1e-3, atol=1e-4)
+    for ours, theirs in zip(model.parameters(), plain.parameters(), strict=True):
+        torch.testing.assert_close(ours.grad, theirs.grad, rtol=1e-3, atol=1e-4)
