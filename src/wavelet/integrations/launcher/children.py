@@ -44,7 +44,7 @@ def _for_accelerate(command: Sequence[str]) -> Iterator[Wrapper]:
         if not args.no_python:
             SUMMARY.is_left_to_children = True
             if not (args.module and args.training_script == _PACKAGE):
-                script = [*["-m"] * args.module, args.training_script, *args.training_script_args]
+                script = [*(["-m"] if args.module else []), args.training_script, *args.training_script_args]
                 args.module, args.training_script, args.training_script_args = True, _PACKAGE, [*command, *script]
         return plain(args)
 
