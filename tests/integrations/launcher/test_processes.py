@@ -120,7 +120,7 @@ def test_an_installed_command_is_run_like_a_script(tmp_path):
 LAUNCHED = """
 import sys, torch
 from torch import nn
-nn.Linear(512, 512)(torch.ones(8, 64, 512)).sum().backward()
+nn.Sequential(nn.Embedding(2, 512), nn.Linear(512, 512))(torch.ones(8, 64).long()).sum().backward()
 print(sys.argv[1:])
 """
 
@@ -136,12 +136,26 @@ def test_the_processes_of_accelerate_get_the_launcher_once(script, tmp_path, mon
     assert "found no model" not in done.stderr
 
 
-def test_trls_command_trains_with_the_launcher(tmp_path):
+TRL_WITH_OTHER_SCRIPTS = """
+import pathlib, types
+from trl.cli import accelerate_launcher, main
+from trl.cli.commands import training
+training.resources = accelerate_launcher.resources = types.SimpleNamespace(files=lambda _: pathlib.Path.cwd())
+main()
+"""
+
+
+@pytest.mark.parametrize(
+    "options", [[], ["--standalone"], ["--num_processes", 1]], ids=["by itself", "torchrun", "accelerate"]
+)
+def test_trls_command_trains_with_the_launcher_and_its_flags(options, tmp_path, monkeypatch):
     pytest.importorskip("trl")
-    (script := tmp_path / "train.py").write_text(LAUNCHED)
-    source = f"from trl.cli import accelerate_launcher as cli\ncli.launch_training_script({str(script)!r}, [], [])"
-    (tmp_path / "command.py").write_text(source)
-    assert "Optimized forwards: 1" in python("-m", "wavelet", "run", tmp_path / "command.py").stderr
+    monkeypatch.chdir(tmp_path)
+    Path("sft.py").write_text(LAUNCHED)
+    Path("command.py").write_text(TRL_WITH_OTHER_SCRIPTS)
+    done = python("-m", "wavelet", "run", "--no-skip", "command.py", "sft", "--use_cpu", "true", *options)
+    assert "1 without skipping, since skipping is turned off" in done.stderr
+    assert "found no model" not in done.stderr
 
 
 PROFILING = """

@@ -100,7 +100,7 @@ class ScriptPatch(FrameworkPatch):
 
 
 class CommandPatch(ScriptPatch):
-    """The patch of ``wavelet run``. The processes that Lightning or Accelerate starts get the same options."""
+    """The patch of ``wavelet run``. The processes that torchrun or a framework starts get the same options."""
 
     def __init__(self, options: dict[str, Any]) -> None:
         flags = [flag_for(name, value) for name, value in options.items()]

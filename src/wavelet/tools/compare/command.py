@@ -22,8 +22,8 @@ _NOTICE = (
 )
 _HAS_LAUNCHER = "both runs have had Wavelet: leave wavelet run out of the script's command."
 _LACKS_LAUNCHER = (
-    "neither run has had Wavelet, since the script trains in a process that it starts: compare what that process "
-    "runs, as with torchrun -m wavelet compare."
+    "neither run has had Wavelet, since the script trains in a process that it starts: compare the script that "
+    "this process runs, if there is one."
 )
 _INTERRUPTED = 130
 
