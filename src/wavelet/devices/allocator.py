@@ -15,7 +15,7 @@ import platform
 import sys
 import threading
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -257,28 +257,3 @@ def find_tcmalloc() -> Path | None:
         return None
     candidates = (Path(folder, name) for name in _NAMES for folder in _FOLDERS)
     return next((path for path in candidates if path.exists()), None)
-
-
-def environment(allocator: str, base: Mapping[str, str] = os.environ) -> dict[str, str]:
-    """Return the environment variables that make a child process use ``allocator``, whatever this process uses.
-
-    ``base`` is the environment to start from. The result is a changed copy of ``base``.
-
-    Raises:
-        ValueError: `allocator` is not known or not installed.
-    """
-    names = {key: value for key, value in base.items() if key not in ("LD_PRELOAD", VARIABLE)}
-    if allocator == standard_allocator():
-        return names
-    if allocator == "pool":
-        try:
-            find_or_build()  # compile now, so that a process that is being measured does not have to
-        except PoolUnavailable as error:
-            raise ValueError(f"the pool allocator is unavailable: {error}") from error
-        return {**names, VARIABLE: "pool"}
-    if allocator != "tcmalloc":
-        raise ValueError(f"unknown allocator {allocator!r}: choose from {standard_allocator()}, tcmalloc, pool")
-    library = find_tcmalloc()
-    if library is None:
-        raise ValueError(f"tcmalloc is not installed; on Debian: {INSTALL_TCMALLOC}")
-    return {**names, "LD_PRELOAD": str(library)}

@@ -10,7 +10,6 @@ import pytest
 import torch
 
 from wavelet._utils.turns import RunFailed
-from wavelet.devices.allocator import allocator_in_use, environment, find_tcmalloc, standard_allocator
 from wavelet.tools.bench.launch import Launch, Workers, pause, reason, send
 
 
@@ -18,7 +17,7 @@ def take_two_turns(rank):
     print("a worker may print")
     send("progress", rank=rank)
     pause("ready", rank=rank)
-    return {"allocator": allocator_in_use()}
+    return {"greeting": os.environ["GREETING"]}
 
 
 def end_or_wait(rank):
@@ -32,16 +31,16 @@ def fail(rank):
     raise OSError("no more data")
 
 
-def workers_of(work, allocator=None, **options):
-    variables = environment(allocator or standard_allocator()) | {"PYTHONPATH": str(Path(__file__).parents[3])}
+def workers_of(work, **options):
+    variables = os.environ | {"PYTHONPATH": str(Path(__file__).parents[3]), "GREETING": "hello"}
     return Workers([Launch(partial(work, rank), variables) for rank in range(2)], **options)
 
 
-def test_workers_take_their_turns_together_under_their_allocator():
-    allocator, notices = "tcmalloc" if find_tcmalloc() else standard_allocator(), []
-    with workers_of(take_two_turns, allocator, on_notice=notices.append) as workers:
+def test_workers_take_their_turns_together_in_their_environment():
+    notices = []
+    with workers_of(take_two_turns, on_notice=notices.append) as workers:
         assert workers.receive() == [{"event": "ready", "rank": rank} for rank in range(2)]
-        assert workers.turn() == 2 * [{"event": "result", "allocator": allocator}]
+        assert workers.turn() == 2 * [{"event": "result", "greeting": "hello"}]
     assert notices == [{"event": "progress", "rank": 0}]
 
 
@@ -63,19 +62,6 @@ def test_reasons_are_one_line():
         "RuntimeError: backend='inductor' raised: No compiler"
     )
     assert reason(ValueError()) == "ValueError"
-
-
-def test_environments(monkeypatch):
-    monkeypatch.setattr("wavelet.devices.allocator._users", set())  # an earlier test's engine may be uncollected
-    base = {"HOME": "/home", "LD_PRELOAD": "/lib/libsomething.so"}
-    assert environment(standard_allocator(), base) == {"HOME": "/home"}
-    with pytest.raises(ValueError, match="unknown allocator 'hoard'"):
-        environment("hoard", base)
-    library = find_tcmalloc()
-    if library:
-        assert environment("tcmalloc", base) == {"HOME": "/home", "LD_PRELOAD": str(library)}
-    if "LD_PRELOAD" not in os.environ:
-        assert allocator_in_use() == standard_allocator()
 
 
 def test_denormals_are_flushed_by_the_setter():

@@ -53,6 +53,8 @@ def test_means_cover_all_jobs_in_every_row():
 
 def test_each_row_has_its_allocator(monkeypatch):
     monkeypatch.setenv(VARIABLE, "pool")
+    monkeypatch.setenv("LD_PRELOAD", "libtcmalloc.so.4")
+    assert "LD_PRELOAD" not in row_environment("written")
     assert [row_environment(row).get(VARIABLE) for row in ("written", "tuned", "default")] == ["system", "pool", None]
 
 

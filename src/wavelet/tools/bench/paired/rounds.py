@@ -5,6 +5,7 @@ A *row* is one of the compared loops, and has a process of its own for each rank
 
 import contextlib
 import itertools
+import os
 import tempfile
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
@@ -14,7 +15,7 @@ from statistics import fmean
 import torch
 
 from wavelet._utils.turns import RunFailed, recording_failure, take_turns
-from wavelet.devices.allocator import VARIABLE, environment, standard_allocator
+from wavelet.devices.allocator import VARIABLE
 from wavelet.devices.available_memory import available_bytes
 from wavelet.tools.bench.hosts import Hosts
 from wavelet.tools.bench.launch import Event, Launch, Workers
@@ -77,8 +78,7 @@ def row_environment(row: str) -> dict[str, str]:
 
     The loop as written gets the C library's allocator, tuned loops get the pool, and Wavelet gets no setting.
     """
-    names = environment(standard_allocator())
-    names.pop(VARIABLE, None)
+    names = {name: value for name, value in os.environ.items() if name not in ("LD_PRELOAD", VARIABLE)}
     if (kind := loop_of(row).kind) != "engine":
         names[VARIABLE] = "pool" if kind == "tuned" else "system"
     return names
