@@ -4,7 +4,7 @@ import io
 
 from rich.console import Console
 
-from wavelet._utils.text.tables import Table, show
+from wavelet._utils.text.tables import Table, as_text, show
 
 
 def rendered(width):
@@ -32,3 +32,8 @@ def test_narrow_terminals_fold_words_and_cut_nothing():
     for word in ("863.2", "1515.0", "[neighbour]", "compiled", "1.74", "best"):
         assert word in text
     assert "…" not in text
+
+
+def test_a_title_stays_on_one_line_however_long_its_path():
+    title = f"{'/folder' * 20}/job.py: 6 batches"
+    assert as_text(Table(title, ("system",))).splitlines()[0] == title

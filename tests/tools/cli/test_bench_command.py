@@ -17,7 +17,7 @@ def test_update_rules_get_rows_and_a_validation_loss(here, tiny, tmp_path):
     rules = "--update", "neighbour", "--update", "delayed", "--waves", 3
     code, printed = here("bench", tiny, "--steps", 6, "--rounds", 1, *rules, "--json", "out.json")
     assert code == 0
-    assert "tiny.py: 1 × 6 batches" in printed.out.replace("\n", "")
+    assert f"{tiny}: 1 × 6 batches" in printed.out.splitlines()
     assert "Wavelet neighbour" in printed.out.partition("Loss on the same batches")[2]
     document = json.loads((tmp_path / "out.json").read_text())
     assert document.keys() == {"schema_version", "command", "command_line", "machine", "versions", "paired", "means"}

@@ -82,8 +82,8 @@ def show(table: Table, console: Console | None = None) -> None:
     from rich.text import Text
 
     target = console or RichConsole(highlight=False)
-    if table.title:  # printed separately, since rich would wrap a table's title at the table's width
-        target.print(Text(table.title, style="bold"))
+    if table.title:  # printed separately and unwrapped, since rich would break a path in it into pieces
+        target.print(Text(table.title, style="bold"), soft_wrap=True)
     grid = RichTable(box=box.SIMPLE_HEAD, pad_edge=False, padding=(0, 1))
     for name in table.columns:
         grid.add_column(Text(name), justify="right" if name in table.numbers else "left", overflow="fold")
