@@ -1,0 +1,119 @@
+"""Checks the speed that ``wavelet compare`` reports for other projects' scripts against that of whole runs.
+
+python benchmarks/speed/public_scripts/run.py DATA [--cases mnist dpo] [--rounds 1] [--json FILE]
+
+A round runs the command with its defaults, and 100 steps each under python and under wavelet run. DATA holds the
+clones that README.md lists.
+"""
+
+import argparse
+import contextlib
+import json
+import statistics
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any
+
+from wavelet._utils.turns import speedup_of_medians, speedups, take_turns
+from wavelet.tools.bench.scripts import print_markdown, spread
+from wavelet.tools.compare.runs import run_probed
+
+sys.path.insert(0, str(Path(__file__).parents[2]))
+
+from helpers import harness
+from speed.public_scripts.inputs import write_inputs
+
+NUM_STEPS = 100
+COMPARE, PLAIN, WAVELET = "wavelet compare", "python", "wavelet run"
+RESULTS = Path(__file__).with_name("results.json")
+
+_MINILM = "--model_name_or_path sentence-transformers/all-MiniLM-L6-v2"
+_TRL = "--model_name_or_path distilbert/distilgpt2 --output_dir output --use_cpu --bf16 false --report_to none"
+_TRANSFORMERS = "DATA/transformers/examples/pytorch"
+CASES = {
+    "mnist": "DATA/examples/mnist/main.py",
+    "dcgan": "DATA/examples/dcgan/main.py --dataset folder --dataroot photos/train --batchSize 10 --workers 0",
+    "lstm": (
+        "DATA/examples/word_language_model/main.py --data DATA/examples/word_language_model/data/wikitext-2 "
+        "--batch_size 10 --use-optimizer --lr 0.001"
+    ),
+    "nanogpt": (
+        "DATA/nanoGPT/train.py --dataset=characters --device=cpu --compile=False --eval_iters=1 --block_size=64 "
+        "--batch_size=12 --n_layer=4 --n_head=4 --n_embd=128 --dropout=0.2 --gradient_accumulation_steps=1"
+    ),
+    "timm": (
+        "DATA/pytorch-image-models/train.py --data-dir photos --model efficientnet_b0 --device cpu --img-size 96 "
+        "--batch-size 16 --workers 1"
+    ),
+    "lightning": (
+        "DATA/pytorch-lightning/examples/pytorch/domain_templates/imagenet.py fit --model.data_path photos "
+        "--model.batch_size 4 --model.workers 0"
+    ),
+    "glue": (
+        f"{_TRANSFORMERS}/text-classification/run_glue_no_trainer.py {_MINILM} --train_file intents.json "
+        "--validation_file intents.json --per_device_train_batch_size 16"
+    ),
+    "swag": (
+        f"{_TRANSFORMERS}/multiple-choice/run_swag.py {_MINILM} --train_file choices.json --do_train "
+        "--per_device_train_batch_size 2 --output_dir output --use_cpu --report_to none"
+    ),
+    "sft": f"-m trl.scripts.sft {_TRL} --dataset_name solutions --per_device_train_batch_size 1 --use_peft",
+    "dpo": f"-m trl.scripts.dpo {_TRL} --dataset_name preferences --per_device_train_batch_size 2 --use_peft",
+    "cross-encoder": f"{Path(__file__).resolve().with_name('cross_encoder.py')} intents.json",
+}
+
+
+def run_once(script: list[str], system: str) -> dict[str, Any]:
+    """Return the result of ``wavelet compare``, or else the seconds of each step."""
+    if system == COMPARE:
+        command = [sys.executable, "-m", "wavelet", "compare", "--json", "result.json", "--force", *script]
+        subprocess.run(command, stdout=sys.stderr, check=True)
+        return json.loads(Path("result.json").read_text(encoding="utf-8"))
+    run = run_probed(system, ["-m", "wavelet", "run", *script] if system == WAVELET else script, NUM_STEPS, {})
+    assert run is not None
+    return {"seconds": [round(seconds, 4) for seconds in run.record.seconds]}
+
+
+def measure(case: str, data: Path, rounds: int, path: Path) -> None:
+    script = [word.replace("DATA", str(data)) for word in CASES[case].split()]
+    take_turns(
+        [COMPARE, PLAIN, WAVELET],
+        rounds,
+        lambda system, _: run_once(script, system),
+        after_round=lambda runs: harness.store_case(path, case, {"runs": runs}),
+    )
+
+
+def row_of(case: str, runs: dict[str, list[dict[str, Any]]]) -> list[str]:
+    reported = [result["speed"] for result in runs[COMPARE]]
+    plain, ours = ([run["seconds"] for run in runs[system]] for system in (PLAIN, WAVELET))
+    steps = [speedup_of_medians(own, over=theirs) for own, theirs in zip(ours, plain, strict=True)]
+    whole = speedups(map(sum, ours), over=map(sum, plain))
+    gap = statistics.median(reported) / statistics.median(steps) - 1
+    return [f"`{case}`", spread(reported), spread(steps), f"{gap:+.0%}", spread(whole)]
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("data", type=Path)
+    parser.add_argument("--cases", nargs="*", choices=CASES, default=list(CASES))
+    parser.add_argument("--rounds", type=int, default=1, help="each takes about half an hour for all scripts")
+    parser.add_argument("--json", type=Path, default=RESULTS)
+    arguments = parser.parse_args()
+    data, path = arguments.data.resolve(), arguments.json.resolve()
+    with tempfile.TemporaryDirectory() as parent:
+        folder = Path(parent, "work")
+        write_inputs(data, folder)
+        (folder / "configurator.py").symlink_to(data / "nanoGPT" / "configurator.py")  # read from the working folder
+        with contextlib.chdir(folder):
+            for case in arguments.cases:
+                measure(case, data, arguments.rounds, path)
+    rows = [row_of(case, result["runs"]) for case, result in harness.read_cases(path).items()]
+    columns = "Script", "`compare`", "Median steps", "Gap", f"{NUM_STEPS} steps with start-up"
+    print_markdown("Speed over python", columns, rows)
+
+
+if __name__ == "__main__":
+    main()
