@@ -1,24 +1,23 @@
 """Checks the speed that ``wavelet compare`` reports for other projects' scripts against that of whole runs.
 
-python benchmarks/speed/public_scripts/run.py DATA [--cases mnist dpo] [--rounds 1] [--json FILE]
+python benchmarks/speed/public_scripts/run.py DATA [--cases mnist dpo] [--apart] [--json FILE]
 
-A round runs the command with its defaults, and 100 steps each under python and under wavelet run. DATA holds the
-clones that README.md lists.
+Each script runs under the command with its defaults, and then for 100 steps each under python and under wavelet run.
+DATA holds the clones that README.md lists.
 """
 
 import argparse
 import contextlib
 import json
-import statistics
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
 from typing import Any
 
-from wavelet._utils.turns import speedup_of_medians, speedups, take_turns
-from wavelet.tools.bench.scripts import print_markdown, spread
-from wavelet.tools.compare.runs import run_probed
+from wavelet._utils.turns import speedup_of_medians
+from wavelet.tools.bench.scripts import print_markdown
+from wavelet.tools.compare.runs import ProbedRun, ScriptRun, run_both
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
@@ -26,7 +25,7 @@ from helpers import harness
 from speed.public_scripts.inputs import write_inputs
 
 NUM_STEPS = 100
-COMPARE, PLAIN, WAVELET = "wavelet compare", "python", "wavelet run"
+PLAIN, WAVELET = "python", "wavelet run"
 RESULTS = Path(__file__).with_name("results.json")
 
 _MINILM = "--model_name_or_path sentence-transformers/all-MiniLM-L6-v2"
@@ -65,41 +64,41 @@ CASES = {
 }
 
 
-def run_once(script: list[str], system: str) -> dict[str, Any]:
-    """Return the result of ``wavelet compare``, or else the seconds of each step."""
-    if system == COMPARE:
-        command = [sys.executable, "-m", "wavelet", "compare", "--json", "result.json", "--force", *script]
-        subprocess.run(command, stdout=sys.stderr, check=True)
-        return json.loads(Path("result.json").read_text(encoding="utf-8"))
-    run = run_probed(system, ["-m", "wavelet", "run", *script] if system == WAVELET else script, NUM_STEPS, {})
-    assert run is not None
-    return {"seconds": [round(seconds, 4) for seconds in run.record.seconds]}
+def reported_by_compare(script: list[str]) -> dict[str, Any]:
+    command = [sys.executable, "-m", "wavelet", "compare", "--json", "result.json", "--force", *script]
+    subprocess.run(command, stdout=sys.stderr, check=True)
+    result = json.loads(Path("result.json").read_text(encoding="utf-8"))
+    return {key: result[key] for key in ("speed", "speed_quartiles", "in_turns", "gradient")}
 
 
-def measure(case: str, data: Path, rounds: int, path: Path) -> None:
-    script = [word.replace("DATA", str(data)) for word in CASES[case].split()]
-    take_turns(
-        [COMPARE, PLAIN, WAVELET],
-        rounds,
-        lambda system, _: run_once(script, system),
-        after_round=lambda runs: harness.store_case(path, case, {"runs": runs}),
-    )
+def run_alone(name: str, arguments: list[str]) -> ProbedRun | None:
+    with contextlib.closing(ScriptRun(name, arguments, NUM_STEPS)) as run:
+        return run.finish()
 
 
-def row_of(case: str, runs: dict[str, list[dict[str, Any]]]) -> list[str]:
-    reported = [result["speed"] for result in runs[COMPARE]]
-    plain, ours = ([run["seconds"] for run in runs[system]] for system in (PLAIN, WAVELET))
-    steps = [speedup_of_medians(own, over=theirs) for own, theirs in zip(ours, plain, strict=True)]
-    whole = speedups(map(sum, ours), over=map(sum, plain))
-    gap = statistics.median(reported) / statistics.median(steps) - 1
-    return [f"`{case}`", spread(reported), spread(steps), f"{gap:+.0%}", spread(whole)]
+def measure(script: list[str], *, are_apart: bool) -> dict[str, Any]:
+    result: dict[str, Any] = {"compare": reported_by_compare(script), "are_apart": are_apart}
+    if are_apart:
+        runs = run_alone(PLAIN, script), run_alone(WAVELET, ["-m", "wavelet", "run", *script])
+    else:
+        runs = run_both(script, [], NUM_STEPS)
+    for name, run in zip((PLAIN, WAVELET), runs, strict=True):
+        result[name] = [round(seconds, 4) for seconds in run.record.seconds]
+    return result
+
+
+def row_of(case: str, result: dict[str, Any]) -> list[str]:
+    reported = result["compare"]["speed"]
+    steps = speedup_of_medians(result[WAVELET], over=result[PLAIN])
+    whole = sum(result[PLAIN]) / sum(result[WAVELET])
+    return [f"`{case}`", f"{reported:.2f}", f"{steps:.2f}", f"{reported / steps - 1:+.0%}", f"{whole:.2f}"]
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path)
     parser.add_argument("--cases", nargs="*", choices=CASES, default=list(CASES))
-    parser.add_argument("--rounds", type=int, default=1, help="each takes about half an hour for all scripts")
+    parser.add_argument("--apart", action="store_true", help="do not let the whole runs take turns")
     parser.add_argument("--json", type=Path, default=RESULTS)
     arguments = parser.parse_args()
     data, path = arguments.data.resolve(), arguments.json.resolve()
@@ -109,8 +108,9 @@ def main() -> None:
         (folder / "configurator.py").symlink_to(data / "nanoGPT" / "configurator.py")  # read from the working folder
         with contextlib.chdir(folder):
             for case in arguments.cases:
-                measure(case, data, arguments.rounds, path)
-    rows = [row_of(case, result["runs"]) for case, result in harness.read_cases(path).items()]
+                script = [word.replace("DATA", str(data)) for word in CASES[case].split()]
+                harness.store_case(path, case, measure(script, are_apart=arguments.apart))
+    rows = [row_of(case, result) for case, result in harness.read_cases(path).items()]
     columns = "Script", "`compare`", "Median steps", "Gap", f"{NUM_STEPS} steps with start-up"
     print_markdown("Speed over python", columns, rows)
 

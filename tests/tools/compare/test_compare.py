@@ -29,6 +29,15 @@ if "RANK" in os.environ:
     dist.init_process_group("gloo")
 if way == "unseeded":
     torch.seed()
+if way == "lock":
+    import filelock
+    lock = filelock.FileLock("lock")
+    lock.acquire(blocking=False)
+if way == "workers":
+    import psutil
+    worker = subprocess.Popen([sys.executable, "-c", "import sys; sys.stdin.read()"], stdin=subprocess.PIPE)
+    with open("workers", "a") as file:
+        print(worker.pid, file=file)
 if way == "broken":
     import wavelet.tape.lazy.tokens as tokens
     pack = tokens.RealTokens.pack
@@ -59,6 +68,10 @@ def closure():
 
 try:
     for step in range({"short": 5, "tiny": 2}.get(way, 1000)):
+        if way == "workers":
+            others = [int(pid) for pid in pathlib.Path("workers").read_text().split() if int(pid) != worker.pid]
+            with open("steps", "a") as file:
+                print(step, *(psutil.Process(pid).status() for pid in others if psutil.pid_exists(pid)), file=file)
         if way == "new optimizers":
             optimizer = torch.optim.AdamW(model.parameters())
         if way == "phases" and step < 3:
@@ -93,6 +106,27 @@ def test_a_script_with_dropout_and_without_a_seed_has_the_same_gradient_and_neve
     assert result["gradient"]["difference"] < 1e-5
     assert "First gradient: equal up to rounding" in process.stdout
     assert sorted(path.name for path in tmp_path.iterdir()) == ["result.json", "train.py"]
+
+
+def test_the_runs_take_turns_and_the_workers_of_the_waiting_one_stand_still(tmp_path):
+    process, result = compared(tmp_path, "workers")
+    assert (process.returncode, result["in_turns"]) == (0, True), process.stderr
+    steps = [line.split() for line in (tmp_path / "steps").read_text(encoding="utf-8").splitlines()]
+    assert [int(number) for number, *_ in steps] == [0, 1, 0, 1, 2, 2, 3, 3, 4, 4, 5, 5]
+    assert [status for _, status in steps[2:-1]] == ["stopped"] * 9
+
+
+def test_a_script_that_cannot_run_twice_at_once_runs_alone(tmp_path):
+    process, result = compared(tmp_path, "lock")
+    assert (process.returncode, result["updates"], result["gradient"]["differs"]) == (0, 6, False), process.stderr
+    assert "one run after the other" in process.stdout
+
+
+def test_a_command_that_has_the_launcher_already_is_refused(monkeypatch, capsys):
+    run = run_of([1] * 4, has_launcher=True)
+    monkeypatch.setitem(compare.__globals__, "run_both", lambda *_: (run, run))
+    assert compare([__file__]) == 1
+    assert "both runs have had Wavelet" in capsys.readouterr().err
 
 
 def test_a_broken_rule_fails_the_command(tmp_path):
@@ -130,7 +164,7 @@ def test_under_torchrun_with_the_waves(tmp_path):
     process, result = compared(tmp_path, "loop", "--waves", launcher=torchrun)
     assert process.returncode == 0, process.stderr
     assert process.stdout.count("First gradient: equal") == 1
-    assert result["flags"] == ["--waves"]
+    assert (result["flags"], result["in_turns"]) == (["--waves"], False)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["result.json", "train.py"]
 
 
@@ -153,6 +187,11 @@ def test_the_start_up_cost_is_repaid_by_the_steady_gain():
     assert (verdict.speed, verdict.start_up_seconds, verdict.steps_to_repay) == (2, 5, 10)
     assert "Start-up cost: 5.0 s, repaid after 10 steps" in describe(verdict)
     assert judge(run_of([1] * 4), run_of([2, 1, 1, 1]), changes_update=False).steps_to_repay is None
+
+
+def test_the_speed_is_that_of_the_same_updates_whatever_the_machine_does_meanwhile():
+    verdict = judge(run_of([1, 1, 1, 2, 4, 9]), run_of([1, 1, 1, 1, 4, 3]), changes_update=False)
+    assert "Speed: 2.00 times that under python (1.50 to 2.50 in half of the steps)" in describe(verdict)
 
 
 @pytest.mark.parametrize(

@@ -12,12 +12,12 @@ from wavelet.integrations.launcher.command import add_launch_arguments, read_lau
 from wavelet.integrations.launcher.script import module_named_like_wavelet
 from wavelet.tape.switches import flag_for
 from wavelet.tools.compare.probe import MIN_UPDATES, UPDATES_ON_CPU, UPDATES_ON_GPU
-from wavelet.tools.compare.runs import ScriptFailed, is_first_rank, own_rendezvous, run_probed
+from wavelet.tools.compare.runs import ScriptFailed, is_first_rank, run_both
 from wavelet.tools.compare.verdict import describe, judge
 from wavelet.tools.report.outputfile import JsonFile
 
 _NOTICE = (
-    "wavelet compare: the script runs twice, first under python and then under wavelet run. Each run is killed after "
+    "wavelet compare: the script runs twice, under python and under wavelet run. Each run is killed after "
     "{} updates, so that no finally block or exit handler runs. What it saves before then is saved by both runs."
 )
 _HAS_LAUNCHER = "both runs have had Wavelet: leave wavelet run out of the script's command."
@@ -49,8 +49,7 @@ def compare(arguments: Sequence[str]) -> int:
     flags = [flag_for(name, value) for name, value in launch.options.items()]
     try:
         with exiting_on_termination():
-            plain = run_probed("python", script, given.updates, {})
-            ours = run_probed("wavelet run", ["-m", "wavelet", "run", *flags, *script], given.updates, own_rendezvous())
+            plain, ours = run_both(script, flags, given.updates)
     except ScriptFailed as failure:
         print(f"wavelet compare: {failure}", file=sys.stderr)
         return 1

@@ -1,4 +1,4 @@
-"""Runs inside the script: seeds it, times its updates, records its first gradient, and then holds it still.
+"""Runs inside the script: seeds it, times its updates, records its first gradient, and holds it still between turns.
 
 Until that gradient exists, Wavelet draws torch's own dropout masks, so both runs use the same random numbers. Nothing
 here imports torch before the script does.
@@ -10,13 +10,14 @@ import os
 import random
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from dataclasses import asdict
-from itertools import pairwise
 from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, NamedTuple
+
+import psutil
 
 from wavelet.integrations.launcher.first_call import before_first_module_call
 from wavelet.integrations.launcher.imports import watching_imports
@@ -28,13 +29,15 @@ if TYPE_CHECKING:
     from wavelet.tools.compare.first_update import FirstUpdate
 
 VARIABLE = "WAVELET_COMPARE"
-RECORD, GRADIENT, STOPPED = "record.json", "gradient.npy", "stopped"
-"""The files in a run's folder."""
+RECORD, GRADIENT, WAITING, STOPPED = "record.json", "gradient.npy", "waiting", "stopped"
+"""The files in a run's folder. The command removes `WAITING` to give the run its next turn."""
 MIN_UPDATES = 4
 UPDATES_ON_CPU = 20
 UPDATES_ON_GPU = 200
 """There, programs begin after twenty forwards, and then capture their graphs."""
-_POLL_SECONDS = 0.2
+POLL_SECONDS = 0.05
+_ROOM_FOR_SECOND_RUN = 2
+"""The free memory that a second run needs, over the first one's peak so far. Later batches may be longer."""
 
 
 class ProbeRequest(NamedTuple):
@@ -60,8 +63,10 @@ class _Probe:
         self._stepped: set[tuple[type, int]] = set()  # by the class too, since one optimizer may step another
         self._first: FirstUpdate | None = None
         self._began: float | None = None
-        self._moments: list[Any] = []  # of each step: the host's time, or a GPU's event
+        self._starts: list[Any] = []  # of the updates after the first: the host's time, or a GPU's event
+        self._ends: list[Any] = []
         self._is_first_rank = True
+        self._takes_turns = False
         random.seed(self._seed)
         self._watching = ExitStack()
         self._watching.enter_context(watching_imports({"torch": self._on_torch, "numpy.random": self._on_numpy}))
@@ -85,18 +90,23 @@ class _Probe:
     def _before_step(self, optimizer: Optimizer, has_closure: bool) -> None:
         assert self._first is not None
         weights = {(type(optimizer), id(weight)) for group in optimizer.param_groups for weight in group["params"]}
-        if not self._moments:
+        if not self._starts:
             self._before_first_step(optimizer, has_closure)
         elif self._stepped.isdisjoint(weights):
             self._stepped |= weights
             return
         else:
+            self._ends.append(self._now())
             self._first.end()
         self._stepped = weights
-        self._moments.append(self._now())
         default = UPDATES_ON_GPU if self._record.device == "cuda" else UPDATES_ON_CPU
-        if len(self._moments) >= (self._request.updates or default):
+        if len(self._starts) + 1 >= (self._request.updates or default):
             self._stop()
+        if len(self._ends) == 1:  # the optimizer now has its state
+            self._takes_turns = self._can_take_turns()
+        if self._takes_turns:
+            self._wait_for_turn()
+        self._starts.append(self._now())
 
     def _before_first_step(self, optimizer: Optimizer, has_closure: bool) -> None:
         import torch.distributed as dist
@@ -118,17 +128,41 @@ class _Probe:
         event.record()
         return event
 
+    def _can_take_turns(self) -> bool:
+        """A pause would drain a GPU's queue and hide an exchange, and a second run may need a process group's port."""
+        import torch
+        import torch.distributed as dist
+
+        from wavelet.devices.available_memory import available_bytes
+        from wavelet.tools.report.machine import peak_resident_bytes
+
+        if self._record.device != "cpu" or (dist.is_available() and dist.is_initialized()):
+            return False
+        return available_bytes(torch.device("cpu")) >= _ROOM_FOR_SECOND_RUN * peak_resident_bytes()
+
+    def _wait_for_turn(self) -> None:
+        """The loader's workers are suspended meanwhile, since they would otherwise load in time that is not counted."""
+        workers = psutil.Process().children(recursive=True)
+        signal_all(workers, psutil.Process.suspend)
+        waiting = self._folder / WAITING
+        waiting.touch()
+        while waiting.exists():
+            if not psutil.pid_exists(self._request.parent):
+                signal_all(workers, psutil.Process.kill)
+                os._exit(1)
+            time.sleep(POLL_SECONDS)
+        signal_all(workers, psutil.Process.resume)
+
     def _write(self) -> None:
         from wavelet.tools.report.machine import peak_resident_bytes
 
-        self._record.seconds[1:] = _intervals(self._moments)
+        self._record.seconds[1:] = map(_seconds_between, self._starts, self._ends)
         self._record.peak_bytes = peak_resident_bytes()
         if self._is_first_rank:
             (self._folder / RECORD).write_text(json.dumps(asdict(self._record)), encoding="utf-8")
 
     def _stop(self) -> None:
         """Wait to be killed. No error may leave from here, since the script could answer it by saving."""
-        import psutil
         import torch.distributed as dist
 
         try:
@@ -141,14 +175,21 @@ class _Probe:
                     dist.barrier()
             (self._folder / STOPPED).touch()
             while psutil.pid_exists(self._request.parent):
-                time.sleep(_POLL_SECONDS)
+                time.sleep(POLL_SECONDS)
         except BaseException:
             sys.excepthook(*sys.exc_info())
         os._exit(1)
 
 
-def _intervals(moments: Sequence[Any]) -> list[float]:
-    if isinstance(moments[-1], float):
-        return [later - earlier for earlier, later in pairwise(moments)]
-    moments[-1].synchronize()
-    return [earlier.elapsed_time(later) / 1000 for earlier, later in pairwise(moments)]
+def signal_all(processes: Iterable[psutil.Process], action: Callable[[psutil.Process], None]) -> None:
+    """Suspend, resume or kill those of the processes that still exist."""
+    for process in processes:
+        with suppress(psutil.NoSuchProcess):
+            action(process)
+
+
+def _seconds_between(start: Any, end: Any) -> float:
+    if isinstance(end, float):
+        return float(end - start)
+    end.synchronize()
+    return float(start.elapsed_time(end)) / 1000

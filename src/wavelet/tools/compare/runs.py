@@ -1,4 +1,4 @@
-"""Starts a script with the probe in all of its Python processes, and kills it once the probe has seen enough."""
+"""Runs a script without and with the launcher, with the probe in all of its Python processes, and then kills it."""
 
 import json
 import os
@@ -6,19 +6,22 @@ import socket
 import subprocess
 import sys
 import tempfile
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy
 import psutil
 
+from wavelet._utils.turns import take_turns
 from wavelet.tools.compare import probe
 from wavelet.tools.compare.record import Record
 
-_POLL_SECONDS = 0.1
+_ALONE = "wavelet compare: the script has failed beside its other run, so it now starts under wavelet run alone."
 _RENDEZVOUS_TIMEOUT = timedelta(minutes=30)
 """That of torch's process groups."""
 _SITECUSTOMIZE = """\
@@ -42,40 +45,107 @@ class ProbedRun(NamedTuple):
 
     record: Record
     gradient: Any
+    has_taken_turns: bool = False
 
 
-def run_probed(
-    name: str, arguments: Sequence[str], updates: int | None, variables: Mapping[str, str]
-) -> ProbedRun | None:
-    """Run Python with these arguments and further environment variables. The script prints to standard error.
+class ScriptRun:
+    """A script's process, which starts in its first turn and prints to standard error.
 
-    The result is None on all of torchrun's ranks but the first.
-
-    Raises:
-        ScriptFailed: The script has failed, or has made too few updates.
+    Args:
+        name: What a message calls the run.
+        arguments: Python's arguments.
+        updates: The number of updates after which it is killed, or None for the device's default.
+        variables: Returns further environment variables when the process starts.
     """
-    with tempfile.TemporaryDirectory(prefix="wavelet-compare-") as location:
-        folder = Path(location)
-        (folder / "sitecustomize.py").write_text(_SITECUSTOMIZE, encoding="utf-8")
+
+    def __init__(
+        self,
+        name: str,
+        arguments: Sequence[str],
+        updates: int | None,
+        variables: Callable[[], Mapping[str, str]] = dict,
+    ) -> None:
+        self._name, self._arguments, self._updates, self._variables = name, arguments, updates, variables
+        self._location = tempfile.TemporaryDirectory(prefix="wavelet-compare-")
+        self._folder = Path(self._location.name)
+        self._process: subprocess.Popen[bytes] | None = None
+        self._has_resumed = False
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the script is alive, and waits for its next turn."""
+        return (self._folder / probe.WAITING).exists()
+
+    def take_turn(self) -> None:
+        """Let the script go on until it waits again or ends. One that cannot take turns makes all of its updates.
+
+        Raises:
+            ScriptFailed: The script has ended with an error.
+        """
+        process = self._process = self._process or self._start()
+        if self.is_waiting:
+            self._has_resumed = True
+            (self._folder / probe.WAITING).unlink()
+        while process.poll() is None and not self.is_waiting:
+            if (self._folder / probe.STOPPED).exists():
+                _kill_with_descendants(process)
+            time.sleep(probe.POLL_SECONDS)
+        if process.returncode and not (self._folder / probe.STOPPED).exists():
+            raise ScriptFailed(f"the script has failed under {self._name}, with exit code {process.returncode}.")
+
+    def finish(self) -> ProbedRun | None:
+        """Make the remaining updates, and return their record, or None on all of torchrun's ranks but the first.
+
+        Raises:
+            ScriptFailed: The script has failed, or has made too few updates.
+        """
+        has_taken_turns = self._has_resumed
+        while self._process is None or self.is_waiting:
+            self.take_turn()
+        return ProbedRun(*_read(self._name, self._folder), has_taken_turns) if is_first_rank() else None
+
+    def close(self) -> None:
+        """Kill the script, and remove the probe's files."""
+        if self._process is not None:
+            _kill_with_descendants(self._process)
+        self._location.cleanup()
+
+    def _start(self) -> subprocess.Popen[bytes]:
+        location = self._location.name
+        (self._folder / "sitecustomize.py").write_text(_SITECUSTOMIZE, encoding="utf-8")
         environment = {
             "PYTHONHASHSEED": "0",  # the order of a set of labels may decide their numbers
             "PYTHONUNBUFFERED": "1",
             **os.environ,
-            **variables,
+            **self._variables(),
             "PYTHONPATH": os.pathsep.join(filter(None, [location, os.environ.get("PYTHONPATH")])),
-            probe.VARIABLE: json.dumps(probe.ProbeRequest(location, updates, os.getpid())),
+            probe.VARIABLE: json.dumps(probe.ProbeRequest(location, self._updates, os.getpid())),
         }
         # In a session of its own, the script gets no Ctrl-C, after which it might save.
-        process = subprocess.Popen([sys.executable, *arguments], env=environment, stdout=2, start_new_session=True)
+        return subprocess.Popen([sys.executable, *self._arguments], env=environment, stdout=2, start_new_session=True)
+
+
+def run_both(
+    script: Sequence[str], flags: Sequence[str], updates: int | None
+) -> tuple[ProbedRun | None, ProbedRun | None]:
+    """Return the results of `ScriptRun.finish` under ``python``, and under ``wavelet run`` with these flags.
+
+    Where the probe allows it, the runs alternate at each update, so that a machine whose speed drifts slows both alike.
+    """
+    launched = partial(ScriptRun, "wavelet run", ["-m", "wavelet", "run", *flags, *script], updates, _own_rendezvous)
+    with closing(ScriptRun("python", script, updates)) as plain, closing(launched()) as ours:
+        plain.take_turn()
+        if not plain.is_waiting:
+            return plain.finish(), ours.finish()
         try:
-            while process.poll() is None and not (folder / probe.STOPPED).exists():
-                with suppress(subprocess.TimeoutExpired):
-                    process.wait(_POLL_SECONDS)
-            if process.returncode:
-                raise ScriptFailed(f"the script has failed under {name}, with exit code {process.returncode}.")
-        finally:
-            _kill_with_descendants(process)
-        return _read(name, folder) if is_first_rank() else None
+            ours.take_turn()
+        except ScriptFailed:  # as for a port or a lock that the other run holds
+            result = plain.finish()
+            print(_ALONE, file=sys.stderr)
+            with closing(launched()) as alone:
+                return result, alone.finish()
+        take_turns((plain, ours), updates or probe.UPDATES_ON_CPU, lambda run, _: run.take_turn())
+        return plain.finish(), ours.finish()
 
 
 def is_first_rank() -> bool:
@@ -83,7 +153,7 @@ def is_first_rank() -> bool:
     return os.environ.get("RANK", "0") == "0"
 
 
-def own_rendezvous() -> dict[str, str]:
+def _own_rendezvous() -> dict[str, str]:
     """Return the variables under which torchrun's ranks meet a second time. Its store has the first run's addresses."""
     if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True":
         return {}
@@ -105,13 +175,11 @@ def _kill_with_descendants(process: subprocess.Popen[bytes]) -> None:
         root = psutil.Process(process.pid)
         family = [root, *root.children(recursive=True)]
     for action in psutil.Process.suspend, psutil.Process.kill:
-        for member in family:
-            with suppress(psutil.NoSuchProcess):
-                action(member)
+        probe.signal_all(family, action)
     process.wait()
 
 
-def _read(name: str, folder: Path) -> ProbedRun:
+def _read(name: str, folder: Path) -> tuple[Record, Any]:
     path, gradient = folder / probe.RECORD, folder / probe.GRADIENT
     record = Record(**json.loads(path.read_text(encoding="utf-8"))) if path.exists() else Record()
     if len(record.seconds) < probe.MIN_UPDATES:
@@ -119,4 +187,4 @@ def _read(name: str, folder: Path) -> ProbedRun:
             f"under {name}, the script has ended after {len(record.seconds)} uncompiled steps of a torch optimizer, "
             f"but {probe.MIN_UPDATES} are needed."
         )
-    return ProbedRun(record, numpy.load(gradient) if gradient.exists() else None)
+    return record, numpy.load(gradient) if gradient.exists() else None

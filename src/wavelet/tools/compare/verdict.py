@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import numpy
 
 from wavelet._utils.text.tables import Table, as_text, mebibytes, significant
-from wavelet._utils.turns import Spread, speedup_of_medians
+from wavelet._utils.turns import Spread, speedups
 from wavelet.tools.compare.runs import ProbedRun
 
 TOLERANCES = {"float32": 2e-3, "convolutions": 5e-2, "16 bits": 1e-1}
@@ -44,6 +44,9 @@ class ScriptVerdict:
     """The results, which are also the fields of the JSON file.
 
     Attributes:
+        speed: The median of the ratios of the runs' times for the same update.
+        speed_quartiles: Half of those ratios lie between these two.
+        in_turns: Whether the runs have alternated at each update.
         start_up_seconds: How much longer than steady steps the earlier half has taken, beyond that under ``python``.
         steps_to_repay: After so many steps Wavelet is ahead. It is None without a gain.
     """
@@ -53,6 +56,8 @@ class ScriptVerdict:
     python: Measured
     wavelet: Measured
     speed: float
+    speed_quartiles: tuple[float, float]
+    in_turns: bool
     start_up_seconds: float
     steps_to_repay: int | None
     gradient: GradientCheck
@@ -63,8 +68,8 @@ def judge(plain: ProbedRun, ours: ProbedRun, *, changes_update: bool) -> ScriptV
     updates = min(len(plain.record.seconds), len(ours.record.seconds))
     half = updates // 2
     theirs, own = (run.record.seconds[half:updates] for run in (plain, ours))
-    speed = speedup_of_medians(own, over=theirs)
-    saved = statistics.median(theirs) - statistics.median(own)
+    lower, speed, upper = statistics.quantiles(speedups(own, over=theirs), method="inclusive")
+    saved = statistics.median(theirs) * (1 - 1 / speed)
     start_up = max(sum(ours.record.seconds[:half]) - sum(plain.record.seconds[:half]) + half * saved, 0.0)
     return ScriptVerdict(
         device=plain.record.device,
@@ -72,6 +77,8 @@ def judge(plain: ProbedRun, ours: ProbedRun, *, changes_update: bool) -> ScriptV
         python=Measured(*Spread.of(theirs), plain.record.peak_bytes),
         wavelet=Measured(*Spread.of(own), ours.record.peak_bytes),
         speed=speed,
+        speed_quartiles=(lower, upper),
+        in_turns=ours.has_taken_turns,
         start_up_seconds=start_up,
         steps_to_repay=max(math.ceil(start_up / saved), 1) if speed >= _MIN_GAIN else None,
         gradient=GradientCheck(not_compared=_OTHER_UPDATE) if changes_update else _check_gradient(plain, ours),
@@ -83,11 +90,13 @@ def describe(verdict: ScriptVerdict) -> str:
     columns = "python", "wavelet run"
     runs = verdict.python, verdict.wavelet
     device = "GPU" if verdict.device == "cuda" else "CPU"
-    table = Table(f"{verdict.updates} updates on the {device}", ("", *columns), columns)
+    order = "in turns" if verdict.in_turns else "one run after the other"
+    table = Table(f"{verdict.updates} updates on the {device}, {order}", ("", *columns), columns)
     table.row("Median step (ms)", *(_milliseconds(run.step_seconds) for run in runs))
     table.row("Shortest step (ms)", *(_milliseconds(run.lowest_seconds) for run in runs))
     table.row("Longest step (ms)", *(_milliseconds(run.highest_seconds) for run in runs))
     table.row("Peak memory (MiB)", *(mebibytes(run.peak_bytes) for run in runs))
+    lower, upper = verdict.speed_quartiles
     steps = verdict.steps_to_repay
     repaid = "which no gain repays" if steps is None else f"repaid after {steps} step{'s' * (steps != 1)}"
     start_up = f"{verdict.start_up_seconds:.1f} s, {repaid}" if round(verdict.start_up_seconds, 1) else "none"
@@ -95,7 +104,7 @@ def describe(verdict: ScriptVerdict) -> str:
         [
             as_text(table).rstrip(),
             "",
-            f"Speed: {verdict.speed:.2f} times that under python",
+            f"Speed: {verdict.speed:.2f} times that under python ({lower:.2f} to {upper:.2f} in half of the steps)",
             f"Start-up cost: {start_up}",
             f"First gradient: {_describe_gradient(verdict.gradient)}",
         ]
