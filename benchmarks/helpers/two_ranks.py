@@ -1,7 +1,6 @@
 """The jobs, the DDP baselines and the clock that the benchmarks on two ranks share."""
 
 import copy
-import gc
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -18,7 +17,6 @@ from wavelet.tools.bench.hosts import INTERFACE, link_sent_bytes
 from wavelet.tools.bench.scripts import gather
 
 Batch = dict[str, Tensor]
-BUCKETS_MB = (1.0, 5.0, 25.0)
 
 
 def fresh(job: Job) -> Job:
@@ -36,23 +34,6 @@ def warm_ddp(job: Job, bucket_mb: float, batch: Batch) -> DdpLoop:
     with ddp.model.no_sync():
         job.loss(ddp.model, small)
     return ddp
-
-
-def best_ddp(job: Job, batch: Batch, sizes: Sequence[float]) -> tuple[DdpLoop, dict[str, Any]]:
-    """Time a step with each bucket size; return the fastest DDP, warmed up, and a record of the trial."""
-    total = sum(each.nbytes for each in job.model.parameters() if each.requires_grad) / 2**20
-    sizes = [size for smaller, size in pairwise([0, *sorted(sizes)]) if smaller < total]
-    best, seconds = None, {}
-    for size in sizes:
-        ddp = warm_ddp(fresh(job), size, batch)
-        if best is None and len(sizes) > 1:
-            ddp.step(batch)  # fills the allocator's pool
-        seconds[size] = elapsed(timed(ddp.step, [batch]))
-        if seconds[size] == min(seconds.values()):
-            best = ddp
-        del ddp
-        gc.collect()
-    return best, {"bucket_mb": min(seconds, key=seconds.get), "trial_seconds": seconds}
 
 
 def clock(step: Callable[[Batch], object], batches: Sequence[Batch]) -> dict[str, Any]:

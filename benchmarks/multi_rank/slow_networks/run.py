@@ -30,12 +30,13 @@ from wavelet.jobs import FineTuning, Job, load
 from wavelet.jobs.loops import WavesLoop
 from wavelet.jobs.position import LoaderPosition
 from wavelet.tools.bench import scripts
+from wavelet.tools.bench.ddp import BUCKETS_MB, try_buckets
 from wavelet.tools.bench.hosts import INTERFACE, link_sent_bytes
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from helpers import harness
-from helpers.two_ranks import BUCKETS_MB, Batch, best_ddp, clock, fresh, warm_ddp
+from helpers.two_ranks import Batch, clock, fresh, warm_ddp
 
 BATCH_SIZE, LEARNING_RATE = 16, 2e-4
 """Two ranks together have a batch of 32, with which this rate trains MiniLM to about 80% in one epoch."""
@@ -118,11 +119,12 @@ def train(case: SyncCase, pretrained: Job, batches: list[Batch], buckets: list[f
     job = job_for(case, pretrained)
     torch.manual_seed(job.seed * harness.NUM_RANKS + dist.get_rank())
     if case.exchange is None:
-        trial = best_ddp(pretrained, batches[0], buckets)[1]
-        ddp = warm_ddp(job, trial["bucket_mb"], batches[0])
+        first = batches[0]
+        bucket_mb, trial_seconds = try_buckets(lambda size: warm_ddp(fresh(pretrained), size, first), first, buckets)
+        ddp = warm_ddp(job, bucket_mb, first)
         job.model.load_state_dict(pretrained.model.state_dict())
         job.optimizer.state.clear()
-        result = timed_run(ddp.step, lambda: None, batches) | trial
+        result = timed_run(ddp.step, lambda: None, batches) | {"bucket_mb": bucket_mb, "trial_seconds": trial_seconds}
     else:
         with WavesLoop(job, exchange=case.exchange).engine as engine:
             result = timed_run(engine.step, engine.flush, batches)

@@ -3,6 +3,7 @@
 Times are lower bounds: what a limit of the rate implies. No test asks how fast something is.
 """
 
+import json
 import os
 import signal
 import subprocess
@@ -58,6 +59,11 @@ def runs(pid):
         return False
 
 
+def sent_bytes(host):
+    (link,) = json.loads(ip("-netns", host.name, "-json", "-stats", "link", "show", "dev", host.interface))
+    return link["stats64"]["tx"]["bytes"]
+
+
 def send(hosts, num_bytes):
     """Host 1 sends to host 0; gives the bytes that arrived and the seconds that they took."""
     receiver = subprocess.Popen(hosts[0].command([sys.executable, "-c", RECEIVE]), stdout=subprocess.PIPE, text=True)
@@ -94,9 +100,9 @@ def owner():
 def test_a_link_has_its_rate():
     """4 MB at 40 Mbit/s need 0.8 s, less what the buckets of the links let through at once."""
     with Hosts(2, rate="40mbit") as hosts:
-        before = hosts[1].sent_bytes()
+        before = sent_bytes(hosts[1])
         count, seconds = send(hosts, 4_000_000)
-        sent = hosts[1].sent_bytes() - before
+        sent = sent_bytes(hosts[1]) - before
     assert count == 4_000_000
     assert seconds > 0.7
     assert 4_000_000 < sent < 4_600_000, "headers and what was lost, but nothing else"

@@ -164,3 +164,30 @@ def test_a_round_has_whole_periods_of_all_strategies(here, rate):
     ddp, seldom, always = (row["validation_loss"] for row in job["rows"].values())
     assert always == pytest.approx(ddp, rel=1e-4) != seldom, "with SGD, a period of 1 is DDP"
     assert (rate or "loopback") in printed
+
+
+IMAGE_JOB = """
+import torch
+import wavelet
+from wavelet.jobs.batches import RandomBatches
+
+def job(seed=0):
+    model, images = torch.nn.Conv2d(3, 4, 3), torch.randn(64, 3, 8, 8)
+
+    def loss(model, batch):
+        tensors = batch, *(weight for weight in model.parameters() if weight.dim() == 4)
+        return 0 * model(batch).sum() + sum(each.is_contiguous(memory_format=torch.channels_last) for each in tensors)
+
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    return wavelet.Job(model, optimizer, loss, RandomBatches(64, 8, images.__getitem__))
+"""
+
+
+@pytest.mark.distributed
+def test_ddp_is_tuned_in_channels_last_too(here):
+    Path("images.py").write_text(IMAGE_JOB)
+    options = "--ranks", 2, "--rounds", 1, "--steps", 2, "--rows", "channels-last", "--json", "a.json"
+    code, printed = here("bench", "images.py", *options)
+    assert code == 0, printed
+    rows = json.loads(Path("a.json").read_text())["paired"][0]["rows"]
+    assert {name: row["last_loss"] for name, row in rows.items()} == {"written": 0, "channels-last": 2}

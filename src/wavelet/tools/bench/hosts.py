@@ -7,7 +7,6 @@ import atexit
 import contextlib
 import functools
 import itertools
-import json
 import os
 import re
 import shutil
@@ -58,11 +57,6 @@ class Host:
     def environment(self) -> dict[str, str]:
         """Variables for a command of this host: gloo's interface, and as many threads as cores."""
         return {"GLOO_SOCKET_IFNAME": self.interface, "OMP_NUM_THREADS": str(len(self.cores))}
-
-    def sent_bytes(self) -> int:
-        """Return the bytes that the host has sent so far, headers included."""
-        (link,) = json.loads(ip("-netns", self.name, "-json", "-stats", "link", "show", "dev", self.interface))
-        return int(link["stats64"]["tx"]["bytes"])
 
 
 class Hosts(Sequence[Host]):

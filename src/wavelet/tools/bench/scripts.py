@@ -1,11 +1,12 @@
 """Gathers and prints results, for the commands and for the scripts in ``benchmarks/``."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch.distributed as dist
 
 from wavelet._utils.turns import Spread
+from wavelet.tools.report.meters import seconds_of
 
 
 def gather(value: Any) -> list[Any]:
@@ -13,6 +14,13 @@ def gather(value: Any) -> list[Any]:
     values: list[Any] = [None] * dist.get_world_size()
     dist.all_gather_object(values, value)
     return values
+
+
+def slowest_rank_seconds(work: Callable[[], object]) -> float:
+    """Start ``work`` on all ranks together, and return the longest of their times."""
+    dist.barrier()
+    seconds: list[float] = gather(seconds_of(work))
+    return max(seconds)
 
 
 def spread(values: Sequence[float], form: str = ".2f") -> str:

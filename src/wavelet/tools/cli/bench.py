@@ -35,7 +35,7 @@ from wavelet.tools.cli.options import (
 from wavelet.tools.report.machine import threads_of_rank
 
 _DEMO_ROWS = ("default", "written-bf16", "default-bf16")
-_ROWS_OF_RANKS = ("written", "tuned", "default", "two-waves", "predicted", "written-bf16", "tuned-bf16", "default-bf16")
+_ROWS_OF_ONE_PROCESS = ("compiled", "sorted", "grouped")
 """The others tune a single process by hand."""
 _RULES_OF_RANKS = (RuleOption.predicted, RuleOption.neighbour)
 _NOT_OF_RANKS = ("compile", "demo", "device")
@@ -167,7 +167,7 @@ def _period_of(strategy: str) -> int:
 
 
 def _rows_on_ranks(rows: Sequence[str], *, are_named: bool) -> list[str]:
-    others = [row for row in rows if row in LOOPS and row not in _ROWS_OF_RANKS]
+    others = [row for row in rows if row in _ROWS_OF_ONE_PROCESS]
     if others and are_named:
         raise CommandError(f"{', '.join(others)} cannot run on several ranks: leave it out of --rows")
     return [row for row in rows if row not in others]

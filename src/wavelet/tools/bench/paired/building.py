@@ -1,6 +1,5 @@
 """Builds a named loop for a job."""
 
-import gc
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
@@ -10,18 +9,14 @@ import torch
 from wavelet._utils._torch.tensors import tree_map_only
 from wavelet._utils.turns import take_turns
 from wavelet.jobs import Job
-from wavelet.jobs.loops import Loop, PlainLoop, ReadLoss, WavesLoop
-from wavelet.tools.bench.ddp import DdpLoop
+from wavelet.jobs.loops import Loop, PlainLoop, WavesLoop
+from wavelet.tools.bench.ddp import DdpLoop, try_buckets
 from wavelet.tools.bench.paired.named_loops import LOOPS, NamedLoop
 from wavelet.tools.bench.paired.sorting import sorted_loop
-from wavelet.tools.bench.scripts import gather
 from wavelet.tools.report.meters import seconds_of
 
 NUM_TRIAL_BATCHES = 3
 """The batches on which each number of parts is timed. The lengths in a single batch could mislead."""
-_BUCKET_MEGABYTES = 1, 5, 25, 100
-_STEPS_OF_BUCKET_SIZE = 3
-"""The first is not timed, since DDP forms its buckets only after it."""
 
 
 def build_loop(named: NamedLoop, job: Job, *, num_parts: int = 1, dynamic: bool | None = None) -> Loop:
@@ -42,25 +37,24 @@ def build_loop(named: NamedLoop, job: Job, *, num_parts: int = 1, dynamic: bool 
     if named.technique == "sorted":
         return sorted_loop(replace(job, model=model), num_parts)
     if named.technique == "channels-last":
-        model.to(memory_format=torch.channels_last)
-        return _ChannelsLastLoop(job, model=model)
+        job = _in_channels_last(job)
     return PlainLoop(job, model=model)
 
 
 def build_ddp_loop(named: NamedLoop, job: Job, batch: Any) -> Loop:
-    """Return the loop as written or the tuned one under DDP. The tuned one trains on a batch to choose its buckets."""
+    """Return the loop as written or a tuned one under DDP. A tuned one trains on a batch to choose its buckets."""
     if named.kind == "written":
         return DdpLoop(job, "defaults")
     _fuse_optimizer(job)
+    if named.technique == "channels-last":
+        job = _in_channels_last(job)
 
-    def seconds_with(bucket_mb: int) -> float:
-        gc.collect()  # the hooks of the last wrapper end with it
+    def warm_ddp(bucket_mb: float) -> DdpLoop:
         loop = DdpLoop(job, "bucket views", bucket_mb=bucket_mb)
-        seconds = [seconds_of(lambda: loop.step(batch)) for _ in range(_STEPS_OF_BUCKET_SIZE)]
-        return float(max(gather(min(seconds[1:]))))
+        loop.step(batch)
+        return loop
 
-    fastest = min(_BUCKET_MEGABYTES, key=seconds_with)
-    gc.collect()
+    fastest, _ = try_buckets(warm_ddp, batch)
     return DdpLoop(job, "bucket views", bucket_mb=fastest)
 
 
@@ -86,12 +80,11 @@ def choose_num_parts(job: Job, counts: Sequence[int], batches: Sequence[Any]) ->
     return fastest, seconds
 
 
-class _ChannelsLastLoop(PlainLoop):
-    """Converts the images of each batch within the step, as a user's loop would."""
+def _in_channels_last(job: Job) -> Job:
+    """Convert the model in place, and the images of each batch within the step, as a user's loop would."""
 
-    def step(self, batch: Any) -> ReadLoss:
-        return super().step(tree_map_only(torch.Tensor, _in_channels_last, batch))
+    def converted(tensor: torch.Tensor) -> torch.Tensor:
+        return tensor.contiguous(memory_format=torch.channels_last) if tensor.ndim == 4 else tensor
 
-
-def _in_channels_last(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor.contiguous(memory_format=torch.channels_last) if tensor.ndim == 4 else tensor
+    job.model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+    return replace(job, loss=lambda model, batch: job.loss(model, tree_map_only(torch.Tensor, converted, batch)))

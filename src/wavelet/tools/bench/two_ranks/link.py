@@ -1,14 +1,12 @@
 """What the systems need of the link between two ranks, and how its rate is matched to the time of a batch."""
 
-from collections.abc import Callable
 from typing import Protocol
 
 import torch
 import torch.distributed as dist
 
 from wavelet.tools.bench.ddp import DdpHook
-from wavelet.tools.bench.scripts import gather
-from wavelet.tools.report.meters import seconds_of
+from wavelet.tools.bench.scripts import slowest_rank_seconds
 
 _MAX_CORRECTION = 1.3
 """Headers and gloo's pauses cost less than this. A slower all-reduce is bound by the cores, or was disturbed."""
@@ -37,11 +35,4 @@ def calibrate(link: SlowLink, num_bytes: int, seconds: float) -> int:
 def all_reduce_seconds(num_bytes: float) -> float:
     """Time a bare all-reduce."""
     tensor = torch.zeros(int(num_bytes) // torch.float32.itemsize)
-    return slower_rank_seconds(lambda: dist.all_reduce(tensor))
-
-
-def slower_rank_seconds(work: Callable[[], object]) -> float:
-    """Start ``work`` on both ranks together, and return the longer of their times."""
-    dist.barrier()
-    seconds: list[float] = gather(seconds_of(work))
-    return max(seconds)
+    return slowest_rank_seconds(lambda: dist.all_reduce(tensor))

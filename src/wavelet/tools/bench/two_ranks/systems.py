@@ -17,9 +17,9 @@ from wavelet.devices import num_samples
 from wavelet.engine.wavelet import Wavelet
 from wavelet.jobs import Job
 from wavelet.jobs.position import LoaderPosition
-from wavelet.tools.bench.ddp import DdpHook, DdpLoop
+from wavelet.tools.bench.ddp import DdpHook, DdpLoop, try_buckets
 from wavelet.tools.bench.scripts import gather
-from wavelet.tools.bench.two_ranks.link import SlowLink, calibrate, slower_rank_seconds
+from wavelet.tools.bench.two_ranks.link import SlowLink, calibrate
 
 NUM_WAVES = 2
 """The paper's tick and tock."""
@@ -27,8 +27,8 @@ NUM_WARM_UP = 4
 """The untimed batches, which create the optimizer's state and hold the check of an asynchronous rule."""
 NUM_FILLING = NUM_WAVES + 1
 """The last of these batches is the first that waits for an exchange, as each one of a long run does."""
-BUCKETS_MB = (5.0, 25.0)
-"""A size that starts sending early, and torch's default."""
+_BUCKETS_MB = (5.0, 25.0)
+"""Fewer sizes than other benchmarks try, since each keeps a model, and takes two steps of the demo over a slow link."""
 _NUM_DDP_WARM_UP = 2
 """DDP makes its final buckets in its second forward."""
 
@@ -149,16 +149,11 @@ class TunedDdp(NamedTuple):
 
 def tune(training: RankTraining, link: SlowLink) -> TunedDdp:
     """Slow the link until the whole gradient's all-reduce takes as long as a plain batch, and try DDP's buckets."""
-    candidates = {size: training.warm_ddp(size, link.ddp_hook) for size in BUCKETS_MB}
-    first = candidates[BUCKETS_MB[0]]
+    candidates = {size: training.warm_ddp(size, link.ddp_hook) for size in _BUCKETS_MB}
+    first = candidates[_BUCKETS_MB[0]]
     plain_steps = RankSystem(first.step_alone).turn([], training.batches[:NUM_WARM_UP]).steps
     plain_seconds = statistics.median(itertools.chain(*plain_steps))
     gradient_bytes = sum(weight.nbytes for weight in first.model.parameters() if weight.requires_grad)
     rate = calibrate(link, gradient_bytes, plain_seconds)
-    trial_seconds = {size: _faster_of_two_steps(ddp, training.batches[0]) for size, ddp in candidates.items()}
-    best = min(trial_seconds, key=trial_seconds.__getitem__)
+    best, trial_seconds = try_buckets(candidates.__getitem__, training.batches[0], candidates)
     return TunedDdp(candidates[best], gradient_bytes, best, trial_seconds, plain_seconds, rate)
-
-
-def _faster_of_two_steps(ddp: DdpLoop, batch: Any) -> float:
-    return min(slower_rank_seconds(lambda: ddp.step(batch)) for _ in range(2))
