@@ -185,6 +185,13 @@ def test_a_tensor_that_forwards_write_only_later_is_not_read_beside_them(place):
     assert ("'attribute'" if place == "attribute" else "shape (4,)") in found[2].reason
 
 
+@pytest.mark.parametrize("place", ["attribute", "helper", "array"])
+def test_a_tensor_that_the_loss_begins_to_use_late_is_found_although_the_graph_has_no_new_node(place):
+    model = WritesLate(place)
+    shared, model.factor = model.factor, lambda: shared() if model.num_forwards > 8 else torch.ones(4)
+    assert trained(model)[2].overlap == "exchange"
+
+
 @each_rule
 def test_an_rnn_gets_each_waves_weights(rule):
     class Reader(nn.Module):

@@ -32,9 +32,8 @@ _COMPILED_NODE = "CompiledFunctionBackward"
 class Staggering:
     """Watches the forwards of one engine.
 
-    A search of a graph takes up to a millisecond. A graph with as many nodes as an earlier one is therefore assumed to
-    be the same, and searched again only when the number of forwards has doubled. A term that joins later adds nodes.
-    Only the graphs of a model with tensors in plain attributes are all searched.
+    While backwards overlap, each graph is searched for shared tensors. Its leaves and functions are assumed to be those
+    of an earlier graph with as many nodes, until the number of forwards has doubled: a new term would add nodes.
 
     Attributes:
         obstacle: Why the caller's thread must run the backward of the last forward, or an empty string.
@@ -44,7 +43,7 @@ class Staggering:
     def __init__(self, model: nn.Module, num_waves: int) -> None:
         self._model, self._num_waves = model, num_waves
         self._num_forwards = self._num_watched = self._began = 0
-        self._is_watching = self._may_overlap = self._has_plain_tensors = False
+        self._is_watching = self._may_overlap = False
         self._functions: dict[int, str] = {}  # by the node counts of graphs whose leaves are known: a custom function
         self._open: set[int] = set()  # the node counts of graphs with leaves that may be the user's
         self._met: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
@@ -87,7 +86,7 @@ class Staggering:
         is_alone = False
         if is_due or num_nodes not in self._functions:
             is_alone = self._search(Graph(loss), num_nodes, own, batch)
-        elif self._may_overlap and self._has_plain_tensors:
+        elif self._may_overlap:
             self._find_shared_state(Graph(loss), hides_what_it_reads=False)
         if self._num_waves > 1:  # a single wave's backward runs on the caller's thread anyway
             self.obstacle = self.obstacle or self._functions.get(num_nodes) or self._shared_state
@@ -112,7 +111,6 @@ class Staggering:
     def _find_shared_state(self, graph: Graph, *, hides_what_it_reads: bool) -> None:
         """A tensor outside of the model's attributes is shared if two graphs read it, or if NumPy owns its memory."""
         attributes = _plain_tensors(self._model)
-        self._has_plain_tensors = bool(attributes)
         saved = (tensor for node in graph.nodes for tensor in saved_tensors(node) if has_own_storage(tensor))
         read = {tensor.untyped_storage(): tensor for tensor in saved if not isinstance(base_of(tensor), nn.Parameter)}
         for own in filter(has_own_storage, (*self._model.parameters(), *self._model.buffers())):
