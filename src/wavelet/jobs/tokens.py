@@ -3,7 +3,7 @@
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import chain, groupby
+from itertools import chain, groupby, pairwise
 from operator import itemgetter
 from typing import Any, NamedTuple
 
@@ -236,21 +236,29 @@ def _templated(chat: Chat, tokenizer: Any, *, asks_for_answer: bool = False) -> 
 def _answer_spans(chat: Chat, text: str, tokenizer: Any, *, num_kept: int) -> _Spans:
     """Return the character span of each answer in a chat's `_templated` text, with its end-of-turn marker.
 
-    Each answer takes two more renderings, so the search ends after the ``num_kept`` characters that truncation keeps.
+    Each answer takes more renderings, so the search ends after the ``num_kept`` characters that truncation keeps.
     """
-    kept, spans = text[:num_kept], list[tuple[int, int]]()
-    for index, message in enumerate(chat):
-        if not (message.is_answer and index):
-            continue
-        before = _templated(chat[:index], tokenizer, asks_for_answer=True)
-        if before.startswith(kept):
+    answers = [index for index, message in enumerate(chat) if message.is_answer and index]
+    spans: _Spans = []
+    for previous, index in pairwise([-1, *answers]):
+        opening, start = (text[: spans[0][1]], spans[-1][1]) if spans else ("", 0)
+        if start >= num_kept:
             break
-        through = _templated(chat[: index + 1], tokenizer)
+        # Most templates write a turn alike wherever it stands, so those between it and the first are left out.
+        short = [*chat[: answers[0] + 1 if spans else 0], *chat[previous + 1 : index + 1]]
+        before, through = _around_answer(short, tokenizer)
+        turn = through.removeprefix(opening)
+        if before.startswith(opening) and through.startswith(before) and text.startswith(turn, start):
+            spans.append((start + len(before) - len(opening), start + len(turn)))
+            continue
+        before, through = _around_answer(chat[: index + 1], tokenizer)
+        if before.startswith(text[:num_kept]):
+            break
         if through.startswith(before) and text.startswith(through):
             spans.append((len(before), len(through)))
             continue
         # Some templates write a turn differently once another follows, for example without its reasoning.
-        content = message.content.strip()
+        content = chat[index].content.strip()
         begin = text.find(content, max(_num_alike(before, text), spans[-1][1] if spans else 0))
         if begin < 0:
             raise ValueError(
@@ -259,6 +267,11 @@ def _answer_spans(chat: Chat, text: str, tokenizer: Any, *, num_kept: int) -> _S
             )
         spans.append((begin, begin + len(content) + 1))  # one more character reaches the token that ends the turn
     return spans
+
+
+def _around_answer(chat: Chat, tokenizer: Any) -> tuple[str, str]:
+    """Return the text of a chat up to where its last message begins, and its whole text."""
+    return _templated(chat[:-1], tokenizer, asks_for_answer=True), _templated(chat, tokenizer)
 
 
 def _num_alike(one: str, other: str) -> int:

@@ -86,8 +86,18 @@ def test_examples_whose_answer_is_cut_off_are_reported():
         answers_in("chat", max_length=4)
 
 
-@pytest.mark.parametrize("last", ["", "{% if loop.last and m.role == 'assistant' %}so {% endif %}"])
-def test_a_long_chat_is_not_rendered_again_for_answers_that_are_cut_off(last, monkeypatch):
+def test_a_template_may_write_a_turn_by_its_position():
+    Path("chat/chat_template.jinja").write_text(
+        TEMPLATE.replace("{{ m.role }}", "{{ 'so ' * (loop.index == 5) }}{{ m.role }}")
+    )
+    write([chat("why", "yes", "why", "no", "yes", "yes", "why", "no")])
+    assert answers_in("chat") == ["- - - - yes [SEP] - - - - no [SEP] - - - - - yes [SEP] - - - - no [SEP]"]
+
+
+@pytest.mark.parametrize(
+    ("last", "max_length"), [("", 11), ("", 1000), ("{% if loop.last and m.role == 'assistant' %}so {% endif %}", 11)]
+)
+def test_a_long_chat_is_not_rendered_again_for_each_answer(last, max_length, monkeypatch):
     Path("chat/chat_template.jinja").write_text(TEMPLATE.replace("{{ m.content }} ", last + "{{ m.content }}"))
     rendered, render = [], hf.PreTrainedTokenizerBase.apply_chat_template
 
@@ -98,7 +108,8 @@ def test_a_long_chat_is_not_rendered_again_for_answers_that_are_cut_off(last, mo
     def num_rendered(num_answers):
         rendered.clear()
         write([chat(*["why", "yes"] * num_answers)])
-        assert answers_in("chat", max_length=11) == ["- - - - yes [SEP] - - - - yes"]
+        labels = ("- - - - yes [SEP] " * num_answers).split()
+        assert answers_in("chat", max_length=max_length) == [" ".join(labels[:max_length])]
         return len(rendered)
 
     monkeypatch.setattr(hf.PreTrainedTokenizerBase, "apply_chat_template", counting)
