@@ -7,6 +7,7 @@ gradient and seven eighths of the second's add up to that of all four texts, the
 The check sees only a few samples of one batch. A loss that begins to couple its samples later is not noticed.
 """
 
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -121,7 +122,8 @@ def compare(
             together = run(whole)
             # The first forward may have set something up, such as a table of positions, which is no change.
             modules, writes = Snapshot(module.named_modules()), _count_weight_writes(module, rehearsal)
-            apart = [run(part) for part in parts]
+            with warnings.catch_warnings(action="ignore"):  # such as torch's about the variance of a single sample
+                apart = [run(part) for part in parts]
             if rehearsal.has_communicated:
                 raise CannotSplit("the loss communicates with other ranks")
             # A few samples may stay below a limit on such a total, which the whole batch exceeds.

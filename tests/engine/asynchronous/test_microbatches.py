@@ -85,6 +85,7 @@ def test_trimming_can_be_turned_off():
 
 
 @pytest.mark.parametrize("options", [{}, NO_FAST_PATH], ids=["default", "no fast path"])
+@pytest.mark.filterwarnings("error:var")
 def test_a_loss_that_couples_samples_runs_whole(options):
     def coupled(model, batch):
         return classify(model, batch) + pooled(model, batch).var(0).mean()
