@@ -24,7 +24,7 @@ _MAX_REASONS = 2
 """How many reasons of an engine are printed, so that the summary stays a few lines long."""
 _MIN_WAITING = 0.2
 """The share of its time for which a rank must wait before the waves are suggested. They cost a few percent."""
-_MIN_LOSS = 1.01
+_MIN_WASTEFUL_SHARE = 1.01
 """The share of the plain loop's multiplications from which an evaluation is worth turning off."""
 _RANK_VARIABLES = ("RANK", "LOCAL_RANK", "NODE_RANK")
 """The environment variables in which torchrun and Lightning give the rank. At exit the process group may be gone."""
@@ -150,7 +150,7 @@ class ExitSummary:
                 if has_names:
                     yield f"  {name}:"
                 yield textwrap.indent(str(savings), "    " if has_names else "  ")
-        if any(savings.computed >= _MIN_LOSS for savings in evaluation.values()):
+        if any(savings.computed >= _MIN_WASTEFUL_SHARE for savings in evaluation.values()):
             yield _EVALUATION_LOSES
         yield from map(str, self._waves)
         if self._waiting >= _MIN_WAITING:

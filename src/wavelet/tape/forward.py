@@ -1,7 +1,7 @@
 """The state of an optimized model, of one of its forwards, and of the current thread."""
 
 import threading
-from collections.abc import Callable, Container, Hashable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
@@ -90,7 +90,7 @@ class ForwardPass:
         self.savings = savings
         self.experience = model.training if torch.is_grad_enabled() else model.evaluation
         self.number = self.experience.num_forwards
-        self.paused: Container[Hashable] = self.experience.begin_forward()
+        self.paused = self.experience.begin_forward()
         self.savings.forwards += 1
         num_forwards = model.training.num_forwards + model.evaluation.num_forwards
         self.is_audited = bool(self.switches.audit and num_forwards % self.switches.audit == 0)

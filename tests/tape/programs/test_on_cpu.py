@@ -50,6 +50,7 @@ def test_the_bits_and_the_work_are_the_tapes(family, precision, options):
     assert ours.programs["packed"] >= 4, ours  # the first forward learns which layers wait
     assert not tapes.programs
     assert (ours.multiplications, ours.kernels) == (tapes.multiplications, tapes.kernels)
+    assert ours.other_multiplications == tapes.other_multiplications != {}
 
 
 @pytest.mark.parametrize("reentrant", [False, True])

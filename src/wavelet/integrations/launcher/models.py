@@ -79,11 +79,11 @@ class ScriptModels:
             self._before_training()
         if marked is not None or self._adopter is None:
             return leave_alone(module, marked)
-        claim = self._adopter.claim(None, module, None)
-        if claim is None:
+        if (adopted := self._adopter.adopt(module)) is None:
             return None
+        state, obstacle = adopted
         counts = self._training if is_training else self._evaluation
-        claim = claim._replace(savings=counts[self._name_of(module)])
+        claim = Claim(state, counts[self._name_of(module)], obstacle)
         if not is_training:
             return claim if self._has_fast_evaluation else claim._replace(obstacle=_NOT_WANTED)
         if torch.is_grad_enabled():

@@ -34,20 +34,22 @@ class Adopter:
         self._reuse = MemoryReuse()
         keep_patched(self)
 
-    def claim(self, savings: Savings | None, module: nn.Module, marked: ModelState | None) -> Claim | None:
-        """With ``savings`` bound, this is a `Scope`. A marked model keeps the options that the user has given it.
-
-        With None, each model counts in its own state.
-        """
+    def claim(self, savings: Savings, module: nn.Module, marked: ModelState | None) -> Claim | None:
+        """With ``savings`` bound, this is a `Scope`. A marked model keeps the options that the user has given it."""
         if marked is not None:
-            return Claim(marked, savings or marked.savings)
+            return Claim(marked, savings)
+        adopted = self.adopt(module)
+        return None if adopted is None else Claim(adopted[0], savings, adopted[1])
+
+    def adopt(self, module: nn.Module) -> tuple[ModelState, str] | None:
+        """Return the state of a module's model and why torch must run it alone, or None if it is no model."""
         # A trace would record each look at a weight.
         if torch.jit.is_tracing():  # type: ignore[attr-defined, no-untyped-call]
             return None
         if module not in self._adopted:
             self._adopt(module)
-        adopted = self._adopted[module]
-        return None if adopted is None else Claim(adopted[0], savings or adopted[0].savings, adopted[1])
+        adopted: tuple[ModelState, str] | None = self._adopted[module]
+        return adopted
 
     def state_of(self, module: nn.Module) -> ModelState | None:
         """Return the state of a module that has been adopted."""

@@ -1,6 +1,6 @@
 """What a model's earlier forwards suggest about its next. All of it is a hint, which can cost time but no value."""
 
-from collections.abc import Container, Hashable, Sequence
+from collections.abc import Hashable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 from torch import Size, Tensor, nn
@@ -20,16 +20,34 @@ class _Pause(NamedTuple):
     length: int
 
 
-class Trial:
-    """The layers that must not begin to pack while only the last may, or none. It notes which one asks last."""
+class PausedLayers:
+    """The layers at which a forward must not begin to pack."""
+
+    def __init__(self, layers: Iterable[Hashable] = ()) -> None:
+        self._layers = frozenset(layers)
+
+    def __bool__(self) -> bool:
+        return bool(self._layers)
+
+    def ask_to_pack(self, layer: Hashable) -> bool:
+        """Return whether the layer may begin to pack."""
+        return layer not in self._layers
+
+
+class Trial(PausedLayers):
+    """Pauses every layer but ``layer``, which may be None, and notes which one asks last."""
 
     def __init__(self, layer: Hashable | None) -> None:
         self.layer = layer
         self.last_asked: Hashable | None = None
 
-    def __contains__(self, layer: Hashable) -> bool:
+    def __bool__(self) -> bool:
+        return True
+
+    def ask_to_pack(self, layer: Hashable) -> bool:
+        """Note the question, and answer it."""
         self.last_asked = layer
-        return layer != self.layer
+        return layer == self.layer
 
 
 class Experience:
@@ -50,15 +68,15 @@ class Experience:
         self.last_layer: Hashable | None = None
         self._num_trials_left = _NUM_TRIALS
 
-    def begin_forward(self) -> Container[Hashable]:
+    def begin_forward(self) -> PausedLayers:
         """Count a forward, and return the layers at which it must not begin to pack."""
         number = self.num_forwards
         self.num_forwards += 1
         if number % _MEMORY == 0:
             self.needing_all_rows.clear()
-        paused = frozenset(layer for layer, pause in list(self._pauses.items()) if number < pause.end)
+        paused = [layer for layer, pause in list(self._pauses.items()) if number < pause.end]
         if self.last_layer is None or not self._num_trials_left:
-            return paused
+            return PausedLayers(paused)
         if self.last_layer in paused:
             return Trial(None)
         self._num_trials_left -= 1

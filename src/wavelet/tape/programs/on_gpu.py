@@ -60,7 +60,7 @@ class StackPass:
         """Return the tokens on which a block should be packed, or None for a dense program."""
         if (part := packed_part(lead)) is not None and lead.cell.value is None:  # type: ignore[attr-defined]
             return part.tokens
-        pause = _PAUSED if place.layer in self._forward.paused else self._against_packing
+        pause = self._against_packing if self._forward.paused.ask_to_pack(place.layer) else _PAUSED
         has_tokens = lead.dim() == 3 and 1 not in lead.shape[:2] and not pause
         tokens: RealTokens | None = here.calls.real_tokens(tuple(lead.shape[:2])) if has_tokens else None
         if tokens is not None and not tokens.is_full:
@@ -81,7 +81,7 @@ class StackPass:
         self, place: Place, tokens: RealTokens | None, program: Program, inputs: list[Tensor], weights: list[Tensor]
     ) -> Sequence[Tensor]:
         """Return a program's outputs. Raises `NoProgramError` before it has had any effect."""
-        is_paused = place.layer in self._forward.paused
+        is_paused = not self._forward.paused.ask_to_pack(place.layer)
         against_packing = _PAUSED if is_paused else self._against_packing or _NO_PADDING
         if tokens is not None:
             try:

@@ -121,7 +121,8 @@ def begin_packing(
     """Return a lazy result of a layer that has only ordinary operands, or None."""
     if not here.may_pack or is_in_function() or not isinstance(weight, Tensor):
         return None
-    if forward.is_passive or not (weight.is_cpu or forward.switches.skip) or layer_of(weight) in forward.paused:
+    may_skip = not forward.is_passive and (weight.is_cpu or forward.switches.skip)
+    if not (may_skip and forward.paused.ask_to_pack(layer_of(weight))):
         return None
     call = OperatorCall(func, args, kwargs, here.tape or Tape(forward))
     answer = call.answer(rules if call.is_usual or func not in RULES else ())
