@@ -328,3 +328,10 @@ def test_slices_of_the_channels_add_up_to_torchs_convolution(window, channels, g
     torch.testing.assert_close(
         found, [each if is_needed else None for each, is_needed in zip(wanted, needs, strict=True)]
     )
+
+
+@pytest.mark.parametrize(("size", "kind"), [(3, algorithms.InBlocks), (4, algorithms.DirectSum)])
+def test_large_filters_at_a_stride_are_left_to_torch(size, kind, monkeypatch):
+    imitate(monkeypatch, has_apple_unit=False)
+    images, weight = torch.empty(torch.get_num_threads(), 64, 32, 32), torch.empty(128, 64, size, size)
+    assert algorithms.algorithm_for(images, weight, SquareWindow(size, 2, 1), 1) is kind

@@ -32,6 +32,9 @@ _MAX_THIN_CHANNELS = 128
 _MAX_THIN_WEIGHT = 160_000
 """The limit for `InBlocks` on a weight's elements. Each thread rereads the weight per block, and holds a gradient."""
 
+_MAX_FOLDED_SIDE = 3
+"""With larger filters at a stride, such as a GAN's, `InBlocks` has had 0.75 to 0.99 of the speed of torch's kernel."""
+
 _MIN_BUSY = 0.75
 """With a smaller share of the threads at work, torch's kernel is as fast."""
 
@@ -292,7 +295,7 @@ def _gains_from_folding(images: Tensor, window: SquareWindow) -> bool:
     """
     count, channels, *_ = images.shape
     threads = torch.get_num_threads()
-    if window.stride == 1 or channels < WIDEST_VECTOR:
+    if window.stride == 1 or window.size > _MAX_FOLDED_SIDE or channels < WIDEST_VECTOR:
         return False
     return count >= _MIN_BUSY * threads * math.ceil(count / threads)
 
