@@ -45,6 +45,8 @@ SECTIONS = {
     "gpu-large-lora": "benchmarks/speed/gpu/run.py --first-steps 300 --jobs lora-8b",
     "overhead": "benchmarks/overhead/optimize/run.py DATA",
     "release": "benchmarks/overhead/release/run.py DATA",
+    "reading": "benchmarks/overhead/reading/run.py",
+    "public_scripts": "benchmarks/speed/public_scripts/run.py DATA",
     "ways_in-evaluator": f"{_WAYS_IN} evaluator --rounds 45",  # its tiny input is within noise of the plain loop
     "ways_in-others": f"{_WAYS_IN} optimize run engine trainer lightning train evaluate predict",
     **{
@@ -88,6 +90,7 @@ SECTIONS = {
 }
 """Python's arguments for each section. benchmarks/README.md names those that take over ten minutes on two cores."""
 NEEDED_PACKAGES = dict.fromkeys(("paper-data", "paper-model", "two_hosts-all"), "torchvision")
+NEEDED_PACKAGES["public_scripts"] = "timm"
 NEEDED_PACKAGES["images-light"] = "ultralytics"  # which needs torchvision
 """Without its package, such a section would leave out some models, and replace the stored result with a part of it."""
 
