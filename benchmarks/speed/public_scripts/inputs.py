@@ -19,27 +19,25 @@ _IDX_BYTES = 0x800
 
 
 def write_inputs(data: Path, folder: Path) -> None:
-    """Fill the working folder of the scripts. MNIST's script looks into its parent."""
+    """Fill the working folder of the scripts. Those that read MNIST look into its parent."""
     with (data / "banking77-train.csv").open(encoding="utf-8", newline="") as file:
         queries = list(csv.DictReader(file))
     problems = list(map(json.loads, (data / "gsm8k-test.jsonl").read_text(encoding="utf-8").splitlines()))
-    _write_texts(queries, problems, folder)
+    _write_texts(queries, folder)
     _write_characters("\n".join(problem["question"] for problem in problems), folder / "data" / "characters")
     _write_digits(folder.parent / "data" / "MNIST" / "raw")
     _write_photos(folder / "photos")
     shutil.copytree(data / "evaluate" / "metrics" / "accuracy", folder / "accuracy")
 
 
-def _write_texts(queries: list[dict[str, str]], problems: list[dict[str, str]], folder: Path) -> None:
+def _write_texts(queries: list[dict[str, str]], folder: Path) -> None:
     texts = numpy.random.default_rng(0).permutation([query["text"] for query in queries]).tolist()
     _write_lines(folder / "intents.json", ({"sentence": row["text"], "label": row["category"]} for row in queries))
     groups = [texts[start : start + 6] for start in range(0, len(texts) - 6, 6)]
     columns = "sent1", "sent2", "ending0", "ending1", "ending2", "ending3"
     _write_lines(folder / "choices.json", (dict(zip(columns, group, strict=True), label=0) for group in groups))
-    solved = ({"prompt": problem["question"], "completion": f" {problem['answer']}"} for problem in problems)
-    _write_lines(folder / "solutions" / "train.jsonl", solved)
-    preferences = ({"prompt": group[0], "chosen": f" {group[1]}", "rejected": f" {group[2]}"} for group in groups)
-    _write_lines(folder / "preferences" / "train.jsonl", preferences)
+    completions = ({"prompt": row["text"], "completion": f" {row['category']}"} for row in queries)
+    _write_lines(folder / "completions" / "train.jsonl", completions)
 
 
 def _write_lines(path: Path, rows: Iterable[dict[str, Any]]) -> None:

@@ -1,6 +1,6 @@
 """Checks the speed that ``wavelet compare`` reports for other projects' scripts against that of whole runs.
 
-python benchmarks/speed/public_scripts/run.py DATA [--cases mnist dpo] [--apart] [--json FILE]
+python benchmarks/speed/public_scripts/run.py DATA [--cases mnist sft] [--apart] [--json FILE]
 
 Each script runs under the command with its defaults, and then for 100 steps each under python and under wavelet run.
 DATA holds the clones that README.md lists.
@@ -29,14 +29,14 @@ PLAIN, WAVELET = "python", "wavelet run"
 RESULTS = Path(__file__).with_name("results.json")
 
 _MINILM = "--model_name_or_path sentence-transformers/all-MiniLM-L6-v2"
-_TRL = "--model_name_or_path distilbert/distilgpt2 --output_dir output --use_cpu --bf16 false --report_to none"
 _TRANSFORMERS = "DATA/transformers/examples/pytorch"
 CASES = {
     "mnist": "DATA/examples/mnist/main.py",
+    "vae": "DATA/examples/vae/main.py --batch-size 64",
     "dcgan": "DATA/examples/dcgan/main.py --dataset folder --dataroot photos/train --batchSize 10 --workers 0",
     "lstm": (
         "DATA/examples/word_language_model/main.py --data DATA/examples/word_language_model/data/wikitext-2 "
-        "--batch_size 10 --use-optimizer --lr 0.001"
+        "--batch_size 5 --use-optimizer --lr 0.001"
     ),
     "nanogpt": (
         "DATA/nanoGPT/train.py --dataset=characters --device=cpu --compile=False --eval_iters=1 --block_size=64 "
@@ -48,18 +48,20 @@ CASES = {
     ),
     "lightning": (
         "DATA/pytorch-lightning/examples/pytorch/domain_templates/imagenet.py fit --model.data_path photos "
-        "--model.batch_size 4 --model.workers 0"
+        "--model.batch_size 2 --model.workers 0"
     ),
     "glue": (
         f"{_TRANSFORMERS}/text-classification/run_glue_no_trainer.py {_MINILM} --train_file intents.json "
-        "--validation_file intents.json --per_device_train_batch_size 16"
+        "--validation_file intents.json --per_device_train_batch_size 8"
     ),
     "swag": (
         f"{_TRANSFORMERS}/multiple-choice/run_swag.py {_MINILM} --train_file choices.json --do_train "
         "--per_device_train_batch_size 2 --output_dir output --use_cpu --report_to none"
     ),
-    "sft": f"-m trl.scripts.sft {_TRL} --dataset_name solutions --per_device_train_batch_size 1 --use_peft",
-    "dpo": f"-m trl.scripts.dpo {_TRL} --dataset_name preferences --per_device_train_batch_size 2 --use_peft",
+    "sft": (
+        "-m trl.scripts.sft --model_name_or_path distilbert/distilgpt2 --dataset_name completions --use_peft "
+        "--per_device_train_batch_size 2 --output_dir output --use_cpu --bf16 false --report_to none"
+    ),
     "cross-encoder": f"{Path(__file__).resolve().with_name('cross_encoder.py')} intents.json",
 }
 
