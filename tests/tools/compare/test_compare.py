@@ -190,7 +190,7 @@ def test_the_start_up_cost_is_repaid_by_the_steady_gain():
 
 
 def test_the_speed_is_that_of_the_same_updates_whatever_the_machine_does_meanwhile():
-    verdict = judge(run_of([1, 1, 1, 2, 4, 9]), run_of([1, 1, 1, 1, 4, 3]), changes_update=False)
+    verdict = judge(run_of([1, 1, 2, 4, 9]), run_of([1, 1, 1, 4, 3]), changes_update=False)
     assert "Speed: 2.00 times that under python (1.50 to 2.50 in half of the steps)" in describe(verdict)
 
 

@@ -12,6 +12,8 @@ from wavelet.tools.compare.runs import ProbedRun
 
 TOLERANCES = {"float32": 2e-3, "convolutions": 5e-2, "16 bits": 1e-1}
 """The relative difference that rounding explains. In ResNet-50 it switches ReLUs, which moves the gradient by 1%."""
+_MIN_WARM_UP = 2
+"""The time of the second update includes the first step of the optimizer, which makes its state."""
 _MIN_GAIN = 1.03
 """Below this speed, two runs of the same command differ as much."""
 
@@ -21,7 +23,7 @@ _NOT_REPEATABLE = "the runs began with different {}. Give the script a seed, and
 
 @dataclass
 class Measured:
-    """One run's seconds for a step, over the later half of its updates, and its peak memory."""
+    """One run's seconds for a step, after the first quarter of its updates, and its peak memory."""
 
     step_seconds: float
     lowest_seconds: float
@@ -47,7 +49,7 @@ class ScriptVerdict:
         speed: The median of the ratios of the runs' times for the same update.
         speed_quartiles: Half of those ratios lie between these two.
         in_turns: Whether the runs have alternated at each update.
-        start_up_seconds: How much longer than steady steps the earlier half has taken, beyond that under ``python``.
+        start_up_seconds: How much longer than steady steps the first quarter has taken, beyond that under ``python``.
         steps_to_repay: After so many steps Wavelet is ahead. It is None without a gain.
     """
 
@@ -66,11 +68,11 @@ class ScriptVerdict:
 def judge(plain: ProbedRun, ours: ProbedRun, *, changes_update: bool) -> ScriptVerdict:
     """Compare the runs under ``python`` and under ``wavelet run``."""
     updates = min(len(plain.record.seconds), len(ours.record.seconds))
-    half = updates // 2
-    theirs, own = (run.record.seconds[half:updates] for run in (plain, ours))
+    first = max(_MIN_WARM_UP, updates // 4)
+    theirs, own = (run.record.seconds[first:updates] for run in (plain, ours))
     lower, speed, upper = statistics.quantiles(speedups(own, over=theirs), method="inclusive")
     saved = statistics.median(theirs) * (1 - 1 / speed)
-    start_up = max(sum(ours.record.seconds[:half]) - sum(plain.record.seconds[:half]) + half * saved, 0.0)
+    start_up = max(sum(ours.record.seconds[:first]) - sum(plain.record.seconds[:first]) + first * saved, 0.0)
     return ScriptVerdict(
         device=plain.record.device,
         updates=updates,
