@@ -192,6 +192,14 @@ def test_a_tensor_that_the_loss_begins_to_use_late_is_found_although_the_graph_h
     assert trained(model)[2].overlap == "exchange"
 
 
+def test_a_second_epoch_over_the_same_tensors_still_overlaps():
+    model = small()
+    with wavelet.Wavelet(model, momentum(model.parameters()), loss, update="neighbour") as engine:
+        for batch in batches(9) * 2:
+            engine.step(batch)
+    assert engine.schedule.overlap == "backward"
+
+
 @each_rule
 def test_an_rnn_gets_each_waves_weights(rule):
     class Reader(nn.Module):

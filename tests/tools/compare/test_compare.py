@@ -1,6 +1,7 @@
 """`wavelet compare` on real scripts, and its verdict on given records."""
 
 import json
+import math
 import subprocess
 import sys
 
@@ -12,7 +13,7 @@ from torch import nn
 from wavelet.tools.compare.command import compare
 from wavelet.tools.compare.first_update import FirstUpdate
 from wavelet.tools.compare.record import Record
-from wavelet.tools.compare.runs import ProbedRun
+from wavelet.tools.compare.runs import ProbedRun, run_both
 from wavelet.tools.compare.verdict import describe, judge
 
 SCRIPT = """
@@ -29,10 +30,10 @@ if "RANK" in os.environ:
     dist.init_process_group("gloo")
 if way == "unseeded":
     torch.seed()
-if way == "lock":
+if way.endswith("lock"):
     import filelock
     lock = filelock.FileLock("lock")
-    lock.acquire(blocking=False)
+    lock.acquire(blocking=way == "awaited lock")
 if way == "workers":
     import psutil
     worker = subprocess.Popen([sys.executable, "-c", "import sys; sys.stdin.read()"], stdin=subprocess.PIPE)
@@ -120,6 +121,14 @@ def test_a_script_that_cannot_run_twice_at_once_runs_alone(tmp_path):
     process, result = compared(tmp_path, "lock")
     assert (process.returncode, result["updates"], result["gradient"]["differs"]) == (0, 6, False), process.stderr
     assert "one run after the other" in process.stdout
+
+
+def test_a_run_that_waits_for_the_others_lock_starts_again(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setitem(run_both.__globals__, "_PATIENCE_SECONDS", -math.inf)
+    (tmp_path / "train.py").write_text(SCRIPT, encoding="utf-8")
+    _, ours = run_both(["train.py", "awaited lock"], [], 4)
+    assert (len(ours.record.seconds), ours.has_taken_turns) == (4, False)
 
 
 def test_a_command_that_has_the_launcher_already_is_refused(monkeypatch, capsys):

@@ -87,7 +87,8 @@ class Staggering:
         if is_due or num_nodes not in self._functions:
             is_alone = self._search(Graph(loss), num_nodes, own, batch)
         elif self._may_overlap:
-            self._find_shared_state(Graph(loss), hides_what_it_reads=False)
+            # The batch does not count here, since it may just have come round again in a later epoch.
+            self._find_shared_state(Graph(loss), hides_what_it_reads=False, ignored=tensors_in(batch))
         if self._num_waves > 1:  # a single wave's backward runs on the caller's thread anyway
             self.obstacle = self.obstacle or self._functions.get(num_nodes) or self._shared_state
         return is_alone
@@ -108,12 +109,12 @@ class Staggering:
         self._functions[num_nodes] = function
         return False
 
-    def _find_shared_state(self, graph: Graph, *, hides_what_it_reads: bool) -> None:
+    def _find_shared_state(self, graph: Graph, *, hides_what_it_reads: bool, ignored: Iterable[Tensor] = ()) -> None:
         """A tensor outside of the model's attributes is shared if two graphs read it, or if NumPy owns its memory."""
         attributes = _plain_tensors(self._model)
         saved = (tensor for node in graph.nodes for tensor in saved_tensors(node) if has_own_storage(tensor))
         read = {tensor.untyped_storage(): tensor for tensor in saved if not isinstance(base_of(tensor), nn.Parameter)}
-        for own in filter(has_own_storage, (*self._model.parameters(), *self._model.buffers())):
+        for own in filter(has_own_storage, (*self._model.parameters(), *self._model.buffers(), *ignored)):
             read.pop(own.untyped_storage(), None)
         named = (
             f"{name!r}, a plain attribute"

@@ -182,9 +182,9 @@ class _Probe:
 
 
 def signal_all(processes: Iterable[psutil.Process], action: Callable[[psutil.Process], None]) -> None:
-    """Suspend, resume or kill those of the processes that still exist."""
+    """Suspend, resume or kill those of the processes that still exist, and allow it."""
     for process in processes:
-        with suppress(psutil.NoSuchProcess):
+        with suppress(psutil.Error):
             action(process)
 
 

@@ -1,6 +1,7 @@
 """Runs a script without and with the launcher, with the probe in all of its Python processes, and then kills it."""
 
 import json
+import math
 import os
 import socket
 import subprocess
@@ -21,7 +22,9 @@ from wavelet._utils.turns import take_turns
 from wavelet.tools.compare import probe
 from wavelet.tools.compare.record import Record
 
-_ALONE = "wavelet compare: the script has failed beside its other run, so it now starts under wavelet run alone."
+_ALONE = "wavelet compare: the script does not run beside itself, so it now starts under wavelet run alone."
+_PATIENCE_SECONDS = 120
+"""What the second run's start may take beyond twice the first one's. It may have to compile the kernels."""
 _RENDEZVOUS_TIMEOUT = timedelta(minutes=30)
 """That of torch's process groups."""
 _SITECUSTOMIZE = """\
@@ -76,17 +79,20 @@ class ScriptRun:
         """Whether the script is alive, and waits for its next turn."""
         return (self._folder / probe.WAITING).exists()
 
-    def take_turn(self) -> None:
+    def take_turn(self, timeout: float = math.inf) -> None:
         """Let the script go on until it waits again or ends. One that cannot take turns makes all of its updates.
 
         Raises:
-            ScriptFailed: The script has ended with an error.
+            ScriptFailed: The script has ended with an error, or has taken more than ``timeout`` seconds.
         """
         process = self._process = self._process or self._start()
         if self.is_waiting:
             self._has_resumed = True
             (self._folder / probe.WAITING).unlink()
+        deadline = time.monotonic() + timeout
         while process.poll() is None and not self.is_waiting:
+            if time.monotonic() > deadline:
+                raise ScriptFailed(f"the script has made no progress under {self._name}.")
             if (self._folder / probe.STOPPED).exists():
                 _kill_with_descendants(process)
             time.sleep(probe.POLL_SECONDS)
@@ -134,12 +140,14 @@ def run_both(
     """
     launched = partial(ScriptRun, "wavelet run", ["-m", "wavelet", "run", *flags, *script], updates, _own_rendezvous)
     with closing(ScriptRun("python", script, updates)) as plain, closing(launched()) as ours:
+        began = time.monotonic()
         plain.take_turn()
         if not plain.is_waiting:
             return plain.finish(), ours.finish()
         try:
-            ours.take_turn()
+            ours.take_turn(timeout=2 * (time.monotonic() - began) + _PATIENCE_SECONDS)
         except ScriptFailed:  # as for a port or a lock that the other run holds
+            ours.close()
             result = plain.finish()
             print(_ALONE, file=sys.stderr)
             with closing(launched()) as alone:
