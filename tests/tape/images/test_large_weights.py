@@ -13,8 +13,9 @@ from wavelet.tape.images import convolution_node
 
 
 @pytest.mark.parametrize("kind", [nn.Conv2d, nn.ConvTranspose2d])
-@pytest.mark.parametrize(("side", "is_channels_last"), [(4, False), (32, True)])
-def test_the_layout_follows_the_sizes(kind, side, is_channels_last, large_models):
+@pytest.mark.parametrize("side", [4, 16, 32])
+def test_the_layout_follows_the_sizes(kind, side, large_models):
+    is_channels_last = side >= (16 if kind is nn.ConvTranspose2d else 32)
     torch.manual_seed(0)
     plain = nn.Sequential(nn.Conv2d(64, 128, 3, padding=1), nn.ReLU(), kind(128, 128, 4, 2, 1), nn.BatchNorm2d(128))
     model, images = wavelet.optimize(copy.deepcopy(plain)), torch.randn(2, 64, side, side)

@@ -1,5 +1,6 @@
 """The autograd node of a convolution on channels-last images."""
 
+import math
 from typing import Any, NamedTuple
 
 import torch
@@ -118,7 +119,12 @@ class KernelConvolution(SelfContainedFunction):
 
 def _is_mostly_weight(plan: ConvolutionPlan, images: Tensor, weight: Tensor) -> bool:
     """Whether torch should convolve in the plain loop's layout, as for the deep layers of a small batch."""
-    return plan.algorithm is None and plan.is_converted and weight.numel() >= _MIN_WEIGHTS_PER_INPUT * images.numel()
+    if plan.algorithm is not None or not plan.is_converted:
+        return False
+    settings, size = plan.settings, images.numel()
+    if settings.is_transposed:  # torch computes the gradient of a convolution whose input is this one's result
+        size = size // images.size(1) * settings.num_filters(weight) * math.prod(settings.stride)
+    return weight.numel() >= _MIN_WEIGHTS_PER_INPUT * size
 
 
 def _in_channels_last(

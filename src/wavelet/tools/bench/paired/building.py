@@ -86,5 +86,5 @@ def _in_channels_last(job: Job) -> Job:
     def converted(tensor: torch.Tensor) -> torch.Tensor:
         return tensor.contiguous(memory_format=torch.channels_last) if tensor.ndim == 4 else tensor
 
-    job.model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+    job.model.to(memory_format=torch.channels_last)
     return replace(job, loss=lambda model, batch: job.loss(model, tree_map_only(torch.Tensor, converted, batch)))
