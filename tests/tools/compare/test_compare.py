@@ -2,8 +2,10 @@
 
 import json
 import math
+import re
 import subprocess
 import sys
+from multiprocessing.shared_memory import SharedMemory
 
 import numpy
 import pytest
@@ -39,6 +41,10 @@ if way == "workers":
     worker = subprocess.Popen([sys.executable, "-c", "import sys; sys.stdin.read()"], stdin=subprocess.PIPE)
     with open("workers", "a") as file:
         print(worker.pid, file=file)
+if way == "shared memory":
+    from multiprocessing.shared_memory import SharedMemory
+    memory = SharedMemory(create=True, size=1)
+    print("shared memory:", memory.name)
 if way == "broken":
     import wavelet.tape.lazy.tokens as tokens
     pack = tokens.RealTokens.pack
@@ -73,6 +79,7 @@ try:
             others = [int(pid) for pid in pathlib.Path("workers").read_text().split() if int(pid) != worker.pid]
             with open("steps", "a") as file:
                 print(step, *(psutil.Process(pid).status() for pid in others if psutil.pid_exists(pid)), file=file)
+        assert way != f"fails at {step}"
         if way == "new optimizers":
             optimizer = torch.optim.AdamW(model.parameters())
         if way == "phases" and step < 3:
@@ -129,6 +136,21 @@ def test_a_run_that_waits_for_the_others_lock_starts_again(tmp_path, monkeypatch
     (tmp_path / "train.py").write_text(SCRIPT, encoding="utf-8")
     _, ours = run_both(["train.py", "awaited lock"], [], 4)
     assert (len(ours.record.seconds), ours.has_taken_turns) == (4, False)
+
+
+def test_the_scripts_own_error_is_not_blamed_on_wavelet(tmp_path):
+    process, result = compared(tmp_path, "fails at 3")
+    assert (process.returncode, result) == (1, None)
+    assert "the script has failed under python" in process.stderr
+
+
+def test_a_killed_run_leaves_no_shared_memory(tmp_path):
+    process, _ = compared(tmp_path, "shared memory")
+    names = re.findall(r"shared memory: (\S+)", process.stderr)
+    assert (len(names), "leaked shared" in process.stderr) == (2, False)
+    for name in names:
+        with pytest.raises(FileNotFoundError):
+            SharedMemory(name)
 
 
 def test_a_command_that_has_the_launcher_already_is_refused(monkeypatch, capsys):
@@ -196,6 +218,8 @@ def test_the_start_up_cost_is_repaid_by_the_steady_gain():
     assert (verdict.speed, verdict.start_up_seconds, verdict.steps_to_repay) == (2, 5, 10)
     assert "Start-up cost: 5.0 s, repaid after 10 steps" in describe(verdict)
     assert judge(run_of([1] * 4), run_of([2, 1, 1, 1]), changes_update=False).steps_to_repay is None
+    noisy = judge(run_of([1] * 7), run_of([2, 1, 0.8, 1.2, 0.9, 1.1, 0.9]), changes_update=False)
+    assert (noisy.speed > 1.1, noisy.steps_to_repay) == (True, None)
 
 
 def test_the_speed_is_that_of_the_same_updates_whatever_the_machine_does_meanwhile():

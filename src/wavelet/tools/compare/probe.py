@@ -142,7 +142,7 @@ class _Probe:
 
     def _wait_for_turn(self) -> None:
         """The loader's workers are suspended meanwhile, since they would otherwise load in time that is not counted."""
-        workers = psutil.Process().children(recursive=True)
+        workers = descendants(psutil.Process())
         signal_all(workers, psutil.Process.suspend)
         waiting = self._folder / WAITING
         waiting.touch()
@@ -179,6 +179,16 @@ class _Probe:
         except BaseException:
             sys.excepthook(*sys.exc_info())
         os._exit(1)
+
+
+def descendants(process: psutil.Process) -> list[psutil.Process]:
+    """Return all but multiprocessing's resource tracker, which removes a killed run's semaphores and then exits."""
+    found = []
+    for child in process.children(recursive=True):
+        with suppress(psutil.Error):
+            if "multiprocessing.resource_tracker" not in " ".join(child.cmdline()):
+                found.append(child)
+    return found
 
 
 def signal_all(processes: Iterable[psutil.Process], action: Callable[[psutil.Process], None]) -> None:

@@ -18,11 +18,12 @@ from typing import Any, NamedTuple
 import numpy
 import psutil
 
-from wavelet._utils.turns import take_turns
 from wavelet.tools.compare import probe
 from wavelet.tools.compare.record import Record
 
 _ALONE = "wavelet compare: the script does not run beside itself, so it now starts under wavelet run alone."
+_QUIET_TRACKER = "ignore:resource_tracker"
+"""It would warn of the semaphores that it removes for a killed run."""
 _PATIENCE_SECONDS = 120
 """What the second run's start may take beyond twice the first one's. It may have to compile the kernels."""
 _RENDEZVOUS_TIMEOUT = timedelta(minutes=30)
@@ -124,6 +125,7 @@ class ScriptRun:
             "PYTHONUNBUFFERED": "1",
             **os.environ,
             **self._variables(),
+            "PYTHONWARNINGS": ",".join(filter(None, [os.environ.get("PYTHONWARNINGS"), _QUIET_TRACKER])),
             "PYTHONPATH": os.pathsep.join(filter(None, [location, os.environ.get("PYTHONPATH")])),
             probe.VARIABLE: json.dumps(probe.ProbeRequest(location, self._updates, os.getpid())),
         }
@@ -152,7 +154,9 @@ def run_both(
             print(_ALONE, file=sys.stderr)
             with closing(launched()) as alone:
                 return result, alone.finish()
-        take_turns((plain, ours), updates or probe.UPDATES_ON_CPU, lambda run, _: run.take_turn())
+        while plain.is_waiting:
+            plain.take_turn()  # always first, so that the script's own error is not blamed on Wavelet
+            ours.take_turn()
         return plain.finish(), ours.finish()
 
 
@@ -181,7 +185,7 @@ def _kill_with_descendants(process: subprocess.Popen[bytes]) -> None:
     family: list[psutil.Process] = []
     if process.poll() is None:
         root = psutil.Process(process.pid)
-        family = [root, *root.children(recursive=True)]
+        family = [root, *probe.descendants(root)]
     for action in psutil.Process.suspend, psutil.Process.kill:
         probe.signal_all(family, action)
     process.wait()

@@ -50,7 +50,7 @@ class ScriptVerdict:
         speed_quartiles: Half of those ratios lie between these two.
         in_turns: Whether the runs have alternated at each update.
         start_up_seconds: How much longer than steady steps the first quarter has taken, beyond that under ``python``.
-        steps_to_repay: After so many steps Wavelet is ahead. It is None without a gain.
+        steps_to_repay: After so many steps Wavelet is ahead. It is None unless most steps gain.
     """
 
     device: str
@@ -82,7 +82,7 @@ def judge(plain: ProbedRun, ours: ProbedRun, *, changes_update: bool) -> ScriptV
         speed_quartiles=(lower, upper),
         in_turns=ours.has_taken_turns,
         start_up_seconds=start_up,
-        steps_to_repay=max(math.ceil(start_up / saved), 1) if speed >= _MIN_GAIN else None,
+        steps_to_repay=max(math.ceil(start_up / saved), 1) if speed >= _MIN_GAIN and lower > 1 else None,
         gradient=GradientCheck(not_compared=_OTHER_UPDATE) if changes_update else _check_gradient(plain, ours),
     )
 
