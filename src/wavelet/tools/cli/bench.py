@@ -36,7 +36,7 @@ from wavelet.tools.report.machine import threads_of_rank
 
 _DEMO_ROWS = ("default", "written-bf16", "default-bf16")
 _ROWS_OF_ONE_PROCESS = ("compiled", "sorted", "grouped")
-"""The others tune a single process by hand."""
+"""These tune a single process by hand."""
 _RULES_OF_RANKS = (RuleOption.predicted, RuleOption.neighbour)
 _NOT_OF_RANKS = ("compile", "demo", "device")
 _NOT_OF_PAPER = ("waves", "update", "rows", "steps", "compile", "rate", "exchange", "seed", "demo")
