@@ -75,7 +75,6 @@ class ScriptRun:
         self._process: subprocess.Popen[bytes] | None = None
         self._has_resumed = False
 
-    @property
     def is_waiting(self) -> bool:
         """Whether the script is alive, and waits for its next turn."""
         return (self._folder / probe.WAITING).exists()
@@ -87,11 +86,11 @@ class ScriptRun:
             ScriptFailed: The script has ended with an error, or has taken more than ``timeout`` seconds.
         """
         process = self._process = self._process or self._start()
-        if self.is_waiting:
+        if self.is_waiting():
             self._has_resumed = True
             (self._folder / probe.WAITING).unlink()
         deadline = time.monotonic() + timeout
-        while process.poll() is None and not self.is_waiting:
+        while process.poll() is None and not self.is_waiting():
             if time.monotonic() > deadline:
                 raise ScriptFailed(f"the script has made no progress under {self._name}.")
             if (self._folder / probe.STOPPED).exists():
@@ -107,7 +106,7 @@ class ScriptRun:
             ScriptFailed: The script has failed, or has made too few updates.
         """
         has_taken_turns = self._has_resumed
-        while self._process is None or self.is_waiting:
+        while self._process is None or self.is_waiting():
             self.take_turn()
         return ProbedRun(*_read(self._name, self._folder), has_taken_turns) if is_first_rank() else None
 
@@ -144,7 +143,7 @@ def run_both(
     with closing(ScriptRun("python", script, updates)) as plain, closing(launched()) as ours:
         began = time.monotonic()
         plain.take_turn()
-        if not plain.is_waiting:
+        if not plain.is_waiting():
             return plain.finish(), ours.finish()
         try:
             ours.take_turn(timeout=2 * (time.monotonic() - began) + _PATIENCE_SECONDS)
@@ -154,7 +153,7 @@ def run_both(
             print(_ALONE, file=sys.stderr)
             with closing(launched()) as alone:
                 return result, alone.finish()
-        while plain.is_waiting:
+        while plain.is_waiting():
             plain.take_turn()  # always first, so that the script's own error is not blamed on Wavelet
             ours.take_turn()
         return plain.finish(), ours.finish()
