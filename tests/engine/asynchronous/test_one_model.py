@@ -160,9 +160,9 @@ def test_a_backward_that_reads_the_model_runs_before_the_next_forward(way, cause
 class WritesLate(nn.Module):
     """Multiplies by a tensor that its forwards write to only after a warm-up, and unseen by autograd."""
 
-    def __init__(self, place):
+    def __init__(self, place, warm_up=5):
         super().__init__()
-        self.layers, self.num_forwards = small(), 0
+        self.layers, self.num_forwards, self.warm_up = small(), 0, warm_up
         self.register_buffer("buffer", torch.ones(4))
         self.attribute = torch.ones(4) if place == "attribute" else None
         helper, array = SimpleNamespace(factor=torch.ones(4)), numpy.ones(4, dtype="float32")
@@ -172,7 +172,7 @@ class WritesLate(nn.Module):
     def forward(self, x):
         y = self.layers(x)
         self.num_forwards += 1
-        if self.num_forwards > 5:
+        if self.num_forwards > self.warm_up:
             self.factor().data.copy_(y.detach().mean(0).sigmoid())
         return y * self.factor()
 
@@ -187,9 +187,14 @@ def test_a_tensor_that_forwards_write_only_later_is_not_read_beside_them(place):
 
 @pytest.mark.parametrize("place", ["attribute", "helper", "array"])
 def test_a_tensor_that_the_loss_begins_to_use_late_is_found_although_the_graph_has_no_new_node(place):
-    model = WritesLate(place)
-    shared, model.factor = model.factor, lambda: shared() if model.num_forwards > 8 else torch.ones(4)
-    assert trained(model)[2].overlap == "exchange"
+    def using_late(place):
+        model = WritesLate(place, warm_up=8)
+        shared, model.factor = model.factor, lambda: shared() if model.num_forwards > 6 else torch.ones(4)
+        return model
+
+    found = trained(using_late(place))
+    assert_same_training(found, trained(using_late("buffer")))
+    assert found[2].overlap == "exchange"
 
 
 def test_a_second_epoch_over_the_same_tensors_still_overlaps():

@@ -1,11 +1,12 @@
 """`wavelet compare` on real scripts, and its verdict on given records."""
 
 import json
-import math
 import re
 import subprocess
 import sys
+import time
 from multiprocessing.shared_memory import SharedMemory
+from types import SimpleNamespace
 
 import numpy
 import pytest
@@ -35,12 +36,22 @@ if way == "unseeded":
 if way.endswith("lock"):
     import filelock
     lock = filelock.FileLock("lock")
-    lock.acquire(blocking=way == "awaited lock")
+    try:
+        lock.acquire(blocking=False)
+    except filelock.Timeout:
+        assert way == "awaited lock"
+        pathlib.Path("blocked").touch()
+        lock.acquire()
 if way == "workers":
     import psutil
     worker = subprocess.Popen([sys.executable, "-c", "import sys; sys.stdin.read()"], stdin=subprocess.PIPE)
     with open("workers", "a") as file:
         print(worker.pid, file=file)
+if way == "little memory":
+    import wavelet.devices.available_memory as memory
+    free = 0 if pathlib.Path("first").exists() else 2**60
+    memory.available_bytes = lambda _: free
+    pathlib.Path("first").touch()
 if way == "shared memory":
     from multiprocessing.shared_memory import SharedMemory
     memory = SharedMemory(create=True, size=1)
@@ -116,12 +127,31 @@ def test_a_script_with_dropout_and_without_a_seed_has_the_same_gradient_and_neve
     assert sorted(path.name for path in tmp_path.iterdir()) == ["result.json", "train.py"]
 
 
-def test_the_runs_take_turns_and_the_workers_of_the_waiting_one_stand_still(tmp_path):
-    process, result = compared(tmp_path, "workers")
-    assert (process.returncode, result["in_turns"]) == (0, True), process.stderr
-    steps = [line.split() for line in (tmp_path / "steps").read_text(encoding="utf-8").splitlines()]
+def runs_in(folder, monkeypatch, way, room=0):
+    monkeypatch.chdir(folder)
+    monkeypatch.setitem(run_both.__globals__, "_ROOM_FOR_SECOND_RUN", room)
+    (folder / "train.py").write_text(SCRIPT, encoding="utf-8")
+    return run_both(["train.py", way], [], 6)
+
+
+def steps_in(folder):
+    return [line.split() for line in (folder / "steps").read_text(encoding="utf-8").splitlines()]
+
+
+def test_the_runs_take_turns_and_the_workers_of_the_waiting_one_stand_still(tmp_path, monkeypatch):
+    assert all(run.has_taken_turns for run in runs_in(tmp_path, monkeypatch, "workers"))
+    steps = steps_in(tmp_path)
     assert [int(number) for number, *_ in steps] == [0, 1, 0, 1, 2, 2, 3, 3, 4, 4, 5, 5]
     assert [status for _, status in steps[2:-1]] == ["stopped"] * 9
+
+
+def test_without_room_for_both_one_run_follows_the_other(tmp_path, monkeypatch):
+    assert not any(run.has_taken_turns for run in runs_in(tmp_path, monkeypatch, "workers", room=2**40))
+    assert [int(number) for number, *_ in steps_in(tmp_path)] == [*range(6)] * 2
+
+
+def test_the_second_run_takes_turns_although_it_has_used_up_the_room(tmp_path, monkeypatch):
+    assert all(run.has_taken_turns for run in runs_in(tmp_path, monkeypatch, "little memory", room=2))
 
 
 def test_a_script_that_cannot_run_twice_at_once_runs_alone(tmp_path):
@@ -131,11 +161,10 @@ def test_a_script_that_cannot_run_twice_at_once_runs_alone(tmp_path):
 
 
 def test_a_run_that_waits_for_the_others_lock_starts_again(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setitem(run_both.__globals__, "_PATIENCE_SECONDS", -math.inf)
-    (tmp_path / "train.py").write_text(SCRIPT, encoding="utf-8")
-    _, ours = run_both(["train.py", "awaited lock"], [], 4)
-    assert (len(ours.record.seconds), ours.has_taken_turns) == (4, False)
+    clock = SimpleNamespace(sleep=time.sleep, monotonic=lambda: 1e6 * (tmp_path / "blocked").exists())
+    monkeypatch.setitem(run_both.__globals__, "time", clock)
+    _, ours = runs_in(tmp_path, monkeypatch, "awaited lock")
+    assert (len(ours.record.seconds), ours.has_taken_turns, (tmp_path / "blocked").exists()) == (6, False, True)
 
 
 def test_the_scripts_own_error_is_not_blamed_on_wavelet(tmp_path):

@@ -33,7 +33,7 @@ _MAX_THIN_WEIGHT = 160_000
 """The limit for `InBlocks` on a weight's elements. Each thread rereads the weight per block, and holds a gradient."""
 
 _MAX_FOLDED_SIDE = 3
-"""With larger filters at a stride, such as a GAN's, `InBlocks` has had 0.75 to 0.99 of the speed of torch's kernel."""
+"""With larger filters at a stride, such as a GAN's, `InBlocks` is slower than torch's kernel."""
 
 _MIN_BUSY = 0.75
 """With a smaller share of the threads at work, torch's kernel is as fast."""

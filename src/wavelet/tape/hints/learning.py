@@ -38,6 +38,7 @@ class Trial(PausedLayers):
     """Pauses every layer but ``layer``, which may be None, and notes which one asks last."""
 
     def __init__(self, layer: Hashable | None) -> None:
+        super().__init__()
         self.layer = layer
         self.last_asked: Hashable | None = None
 

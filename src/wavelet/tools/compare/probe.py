@@ -36,15 +36,20 @@ UPDATES_ON_CPU = 20
 UPDATES_ON_GPU = 200
 """There, programs begin after twenty forwards, and then capture their graphs."""
 POLL_SECONDS = 0.05
-_ROOM_FOR_SECOND_RUN = 2
-"""The free memory that a second run needs, over the first one's peak so far. Later batches may be longer."""
 
 
 class ProbeRequest(NamedTuple):
-    """The value of `VARIABLE`. ``updates`` is None for the device's default, and ``parent`` is the command's id."""
+    """The value of `VARIABLE`.
+
+    Args:
+        updates: The number of updates after which the run is killed, or None for the device's default.
+        room_for_turns: The run takes turns only if the free memory is at least this multiple of its own peak.
+        parent: The id of the command's process.
+    """
 
     folder: str
     updates: int | None
+    room_for_turns: float
     parent: int
 
 
@@ -138,7 +143,7 @@ class _Probe:
 
         if self._record.device != "cpu" or (dist.is_available() and dist.is_initialized()):
             return False
-        return available_bytes(torch.device("cpu")) >= _ROOM_FOR_SECOND_RUN * peak_resident_bytes()
+        return available_bytes(torch.device("cpu")) >= self._request.room_for_turns * peak_resident_bytes()
 
     def _wait_for_turn(self) -> None:
         """The loader's workers are suspended meanwhile, since they would otherwise load in time that is not counted."""

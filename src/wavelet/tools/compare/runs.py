@@ -21,11 +21,13 @@ import psutil
 from wavelet.tools.compare import probe
 from wavelet.tools.compare.record import Record
 
-_ALONE = "wavelet compare: the script does not run beside itself, so it now starts under wavelet run alone."
+_ALONE = "wavelet compare: the script does not run beside itself, so it will start under wavelet run alone."
 _QUIET_TRACKER = "ignore:resource_tracker"
 """It would warn of the semaphores that it removes for a killed run."""
 _PATIENCE_SECONDS = 120
 """What the second run's start may take beyond twice the first one's. It may have to compile the kernels."""
+_ROOM_FOR_SECOND_RUN = 2
+"""The free memory that a second run needs, over the first one's peak so far. Later batches may be longer."""
 _RENDEZVOUS_TIMEOUT = timedelta(minutes=30)
 """That of torch's process groups."""
 _SITECUSTOMIZE = """\
@@ -60,6 +62,7 @@ class ScriptRun:
         arguments: Python's arguments.
         updates: The number of updates after which it is killed, or None for the device's default.
         variables: Returns further environment variables when the process starts.
+        room_for_turns: As in `probe.ProbeRequest`. By default the run makes all its updates in one turn.
     """
 
     def __init__(
@@ -68,7 +71,9 @@ class ScriptRun:
         arguments: Sequence[str],
         updates: int | None,
         variables: Callable[[], Mapping[str, str]] = dict,
+        room_for_turns: float = math.inf,
     ) -> None:
+        self._room_for_turns = room_for_turns
         self._name, self._arguments, self._updates, self._variables = name, arguments, updates, variables
         self._location = tempfile.TemporaryDirectory(prefix="wavelet-compare-")
         self._folder = Path(self._location.name)
@@ -126,7 +131,7 @@ class ScriptRun:
             **self._variables(),
             "PYTHONWARNINGS": ",".join(filter(None, [os.environ.get("PYTHONWARNINGS"), _QUIET_TRACKER])),
             "PYTHONPATH": os.pathsep.join(filter(None, [location, os.environ.get("PYTHONPATH")])),
-            probe.VARIABLE: json.dumps(probe.ProbeRequest(location, self._updates, os.getpid())),
+            probe.VARIABLE: json.dumps(probe.ProbeRequest(location, self._updates, self._room_for_turns, os.getpid())),
         }
         # In a session of its own, the script gets no Ctrl-C, after which it might save.
         return subprocess.Popen([sys.executable, *self._arguments], env=environment, stdout=2, start_new_session=True)
@@ -140,23 +145,30 @@ def run_both(
     Where the probe allows it, the runs alternate at each update, so that a machine whose speed drifts slows both alike.
     """
     launched = partial(ScriptRun, "wavelet run", ["-m", "wavelet", "run", *flags, *script], updates, _own_rendezvous)
-    with closing(ScriptRun("python", script, updates)) as plain, closing(launched()) as ours:
+    with closing(ScriptRun("python", script, updates, room_for_turns=_ROOM_FOR_SECOND_RUN)) as plain:
         began = time.monotonic()
         plain.take_turn()
-        if not plain.is_waiting():
-            return plain.finish(), ours.finish()
-        try:
-            ours.take_turn(timeout=2 * (time.monotonic() - began) + _PATIENCE_SECONDS)
-        except ScriptFailed:  # as for a port or a lock that the other run holds
-            ours.close()
-            result = plain.finish()
-            print(_ALONE, file=sys.stderr)
-            with closing(launched()) as alone:
-                return result, alone.finish()
-        while plain.is_waiting():
-            plain.take_turn()  # always first, so that the script's own error is not blamed on Wavelet
-            ours.take_turn()
-        return plain.finish(), ours.finish()
+        if plain.is_waiting():
+            patience = 2 * (time.monotonic() - began) + _PATIENCE_SECONDS
+            with closing(launched(room_for_turns=0)) as ours:  # the first run has found the room
+                if _starts_beside_other(ours, patience):
+                    while plain.is_waiting():
+                        plain.take_turn()  # always first, so that the script's own error is not blamed on Wavelet
+                        ours.take_turn()
+                    return plain.finish(), ours.finish()
+        result = plain.finish()
+    with closing(launched()) as alone:
+        return result, alone.finish()
+
+
+def _starts_beside_other(run: ScriptRun, timeout: float) -> bool:
+    """Give a run its first turn. That fails if it needs a port or a lock that the other run holds."""
+    try:
+        run.take_turn(timeout)
+    except ScriptFailed:
+        print(_ALONE, file=sys.stderr)
+        return False
+    return True
 
 
 def is_first_rank() -> bool:
