@@ -1,8 +1,7 @@
 """Train a PyTorch model faster and in less memory, with the gradient of your plain loop.
 
-`optimize` speeds up a model in any loop, and `Wavelet` is the public engine. Each package imports only from those that
-follow it in this order: `tools`, `integrations`, `planning`, `jobs`, `checkpoints`, `engine`, `microbatches`,
-`waves`, `tape`, `batch`, `exact_waves`, `model`, `exchange`, `devices` and `_utils`.
+`optimize` speeds up a model in any loop, and `Wavelet` is the public engine. They do four things: cheaper forwards are
+in `tape`, waves in `waves` and `exact_waves`, strategies in `exchange`, and memory budgets in `budget`.
 
 `wavelet run` and `optimize` take the same path: `tape/entry/modules.py` begins a forward, `tape/operators/` runs it on
 a CPU, and `tape/programs/` on a GPU. The engine begins in `engine/wavelet.py`. Read `tape/optimize.py` first.
@@ -29,6 +28,10 @@ from wavelet._version import __version__
 
 if TYPE_CHECKING:
     from wavelet import exchange, testing
+    from wavelet._utils.waiting import NoProgressError
+    from wavelet.budget.plan import BudgetError, Plan
+    from wavelet.budget.plan import make_plan as plan
+    from wavelet.budget.profile import Profile
     from wavelet.checkpoints import CheckpointError, Checkpoints
     from wavelet.engine import Evaluator, Wavelet
     from wavelet.engine.common.step import LostBatchError, Step
@@ -41,11 +44,7 @@ if TYPE_CHECKING:
     from wavelet.tape.errors import AuditError, LazyTensorError
     from wavelet.tape.optimize import optimize, savings, unoptimize
     from wavelet.tape.savings import Savings
-    from wavelet.waves.memory.plan import BudgetError, Plan
-    from wavelet.waves.memory.plan import make_plan as plan
-    from wavelet.waves.memory.profile import Profile
     from wavelet.waves.schedules import Schedule
-    from wavelet.waves.turns import NoProgressError
 
 __all__ = [
     "AllocatorWarning",
@@ -91,7 +90,7 @@ export_lazily(
     __name__,
     AuditError="tape.errors:AuditError",
     BalancedBatches="jobs.balanced:BalancedBatches",
-    BudgetError="waves.memory.plan:BudgetError",
+    BudgetError="budget.plan:BudgetError",
     CheckpointError="checkpoints:CheckpointError",
     Checkpoints="checkpoints:Checkpoints",
     Evaluator="engine:Evaluator",
@@ -100,9 +99,9 @@ export_lazily(
     LazyTensorError="tape.errors:LazyTensorError",
     LoaderPosition="jobs.position:LoaderPosition",
     LostBatchError="engine.common.step:LostBatchError",
-    NoProgressError="waves.turns:NoProgressError",
-    Plan="waves.memory.plan:Plan",
-    Profile="waves.memory.profile:Profile",
+    NoProgressError="_utils.waiting:NoProgressError",
+    Plan="budget.plan:Plan",
+    Profile="budget.profile:Profile",
     Savings="tape.savings:Savings",
     Schedule="waves.schedules:Schedule",
     Step="engine.common.step:Step",
@@ -110,7 +109,7 @@ export_lazily(
     load_ipython_extension="integrations.launcher.patch:load_ipython_extension",
     optimize="tape.optimize:optimize",
     patch="integrations.launcher.patch:patch",
-    plan="waves.memory.plan:make_plan",
+    plan="budget.plan:make_plan",
     profile="engine.measure:profile",
     savings="tape.optimize:savings",
     unload_ipython_extension="integrations.launcher.patch:unload_ipython_extension",

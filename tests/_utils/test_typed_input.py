@@ -6,10 +6,10 @@ import pytest
 
 from tests.compat.programs import CLUSTER
 from wavelet._utils.text.quantities import bits_per_second, seconds_in
+from wavelet.budget.budget import Budget
 from wavelet.planning.simulation.cluster_file import parse_cluster, read_cluster
 from wavelet.tools.cli.app import run
 from wavelet.tools.report.simulation import rate_text
-from wavelet.waves.memory.budget import Budget
 
 
 def test_rates():

@@ -22,8 +22,8 @@ from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_mod
 from torch.utils._pytree import tree_leaves
 
 import wavelet.devices.cuda
+from wavelet.budget.heap import GpuHeapRecord
 from wavelet.devices.cuda import Cuda
-from wavelet.waves.memory.heap import GpuHeapRecord
 
 WAITS_FOR_DEVICE = {"aten::_local_scalar_dense", "aten::equal", "aten::is_nonzero", "aten::nonzero"}
 
@@ -311,7 +311,7 @@ class Watch(TorchDispatchMode):
 def install(patch):
     """Let engines run on a machine that this makes, as long as ``patch``, a MonkeyPatch, holds."""
     made = Machine()
-    patch.setattr("wavelet.engine.asynchronous.optimizer.FUSED_ON_CPU", ())
+    patch.setattr("wavelet.optimizers.optimizer_copy.FUSED_ON_CPU", ())
 
     def record_stream(tensor, stream):
         made.record(tensor, stream)
@@ -338,12 +338,12 @@ def install(patch):
         def __getattr__(self, name):
             return getattr(threading, name)
 
-    patch.setattr("wavelet.waves.turns.threading", Threading())
+    patch.setattr("wavelet._utils.waiting.threading", Threading())
     patch.setattr("wavelet.engine.asynchronous.setup.make_device", Cuda)
     patch.setattr("wavelet.engine.synchronous.core.make_own_device", lambda device: Cuda(device, 1, "auto"))
-    patch.setattr("wavelet.waves.memory.heap.torch", Torch())
+    patch.setattr("wavelet.budget.heap.torch", Torch())
     for module in ("recorders", "blocks"):
-        patch.setattr(f"wavelet.waves.memory.{module}.record_heap", GpuHeapRecord)
+        patch.setattr(f"wavelet.budget.{module}.record_heap", GpuHeapRecord)
     patch.setattr(torch.Tensor, "is_cpu", property(lambda tensor: tensor.dtype == torch.float64))
     patch.setattr(torch.Tensor, "record_stream", record_stream, raising=False)
     torch.set_num_threads(1)

@@ -10,10 +10,10 @@ import wavelet.devices.cuda
 from tests.engine.asynchronous.user_changes import RULES
 from tests.support.models import assert_same, batches, loss, mlp, trained_weights
 from tests.support.oracle import Serial
+from wavelet._utils.waiting import Turns
+from wavelet.budget.gates import Passage
+from wavelet.budget.interlock import Interlock
 from wavelet.devices.cuda import Cuda
-from wavelet.waves.memory.gates import Passage
-from wavelet.waves.memory.interlock import Interlock
-from wavelet.waves.turns import Turns
 
 from . import cuda_stand_in
 

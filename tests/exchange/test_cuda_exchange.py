@@ -16,9 +16,9 @@ import wavelet
 from tests.devices import cuda_stand_in
 from tests.devices.cuda_stand_in import Event, Stream
 from tests.support import models, oracle
-from wavelet.engine.asynchronous import optimizer as optimizer_module
 from wavelet.exchange import BMUF, AllReduce, DreamDDP, LocalSGD, buckets, partial_sync
 from wavelet.exchange.transport import ranks as transport
+from wavelet.optimizers import optimizer_copy as optimizer_module
 
 from .ranks import run
 

@@ -17,15 +17,15 @@ from tests.support.texts import Text, next_token, texts
 
 SOURCE = Path(__file__).parents[2] / "src"
 LAYERS = {
-    "": "_utils devices exchange model exact_waves batch tape waves microbatches engine "
-    "checkpoints jobs planning integrations tools",
-    "engine": "optimizers common runner synchronous asynchronous",
+    "": "_utils devices exchange model exact_waves batch tape optimizers waves budget "
+    "microbatches engine checkpoints jobs planning integrations tools",
+    "engine": "common runner synchronous asynchronous",
     "tools": "report bench compare cli",
 }
 """The subpackages of each package from the bottom up. Each may import only those before it."""
 APART = [
     {"checkpoints", "jobs", "planning", "integrations"},
-    {"waves.schedules", "waves.memory", "waves.overlap"},
+    {"waves.schedules", "waves.rules", "waves.overlap"},
     {"engine.synchronous", "engine.asynchronous"},
 ]
 """Packages that do not import each other at all."""
@@ -196,7 +196,7 @@ assert path_of(engine.schedule) == "whole skipping"
 print(*sys.modules)
 """
 ON_DEMAND = (
-    *("engine.asynchronous", "engine.runner.budget", "engine.runner.inside", "waves.memory.plan"),
+    *("engine.asynchronous", "engine.runner.budget", "engine.runner.inside", "budget.plan", "waves.rules"),
     *("exchange.algorithms", "exchange.compression", "exchange.sync", "integrations", "jobs", "planning", "tools"),
 )
 
@@ -224,7 +224,7 @@ def test_a_batch_on_one_rank_crosses_only_the_engine_and_its_own_layers(large_mo
             sys.setprofile(None)
     assert engine.schedule.name == "serial"
     assert engine.schedule.computed < 1
-    layers = {"engine", "microbatches", "waves", "tape", "batch", "model", "devices", "_utils"}
+    layers = {"engine", "microbatches", "waves", "optimizers", "tape", "batch", "model", "devices", "_utils"}
     assert crossed == layers
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from itertools import accumulate
 
-from wavelet.waves.memory.interlock import Chain
+from wavelet.budget.interlock import Chain
 
 
 def chain_of_parts(

@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 import torch
 from torch import nn
 
-from wavelet.engine.asynchronous import optimizer as optimizers
-from wavelet.engine.optimizers import optimizer_step
+from wavelet.optimizers import optimizer_copy as optimizers
+from wavelet.optimizers import optimizer_step
 
 from .models import loss as cross_entropy_of
 

@@ -18,22 +18,22 @@ from torch.optim import Optimizer
 from wavelet._utils.text.warnings import BudgetWarning, ScheduleWarning, TrainingWarning, warn
 from wavelet._utils.turns import Spread, take_turns
 from wavelet.batch.samples import Part, Samples
+from wavelet.budget import Request
+from wavelet.budget.budget import Budget
+from wavelet.budget.plan import WORTH_A_WAVE, make_plan
+from wavelet.budget.profile import Profile, Smaller, Timing
 from wavelet.devices import make_device, move
 from wavelet.devices.device import RandomState
 from wavelet.engine.asynchronous.model_checks import check_model
-from wavelet.engine.asynchronous.optimizer import OptimizerCopy
 from wavelet.engine.asynchronous.runtime import AsynchronousRuntime
 from wavelet.engine.asynchronous.tensors import WaveTensors
 from wavelet.engine.common.options import LossFunction
 from wavelet.engine.common.runtime import Runtime
 from wavelet.engine.common.tool import without_tool
-from wavelet.engine.optimizers import RULES
 from wavelet.microbatches.write_log import WriteLog
 from wavelet.model.snapshot import Snapshot
-from wavelet.waves.memory import Request
-from wavelet.waves.memory.budget import Budget
-from wavelet.waves.memory.plan import WORTH_A_WAVE, make_plan
-from wavelet.waves.memory.profile import Profile, Smaller, Timing
+from wavelet.optimizers.optimizer_copy import OptimizerCopy
+from wavelet.waves.update_rules import RULES
 
 SECONDS_TO_COMPARE = 1.0
 ROUNDS = 3

@@ -7,18 +7,18 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from wavelet.budget.profile import Profile, Smaller
+from wavelet.budget.request import block_names
 from wavelet.devices import make_device, map_tensors, move, tensors_in
 from wavelet.devices.device import RandomState, autocasting
 from wavelet.engine import Wavelet
 from wavelet.engine.asynchronous.runtime import AsynchronousRuntime
 from wavelet.engine.autotune import Make, merged, profile_with, trial, undoing_writes, untouched
 from wavelet.engine.common.options import LossFunction
-from wavelet.engine.optimizers import Optimizers, together
 from wavelet.exchange import Alone
 from wavelet.model.loss import split_result
+from wavelet.optimizers import Optimizers, together
 from wavelet.tape.entry.scopes import leave_alone, on_this_thread
-from wavelet.waves.memory.profile import Profile, Smaller
-from wavelet.waves.memory.request import block_names
 
 
 def profile(

@@ -21,18 +21,18 @@ from wavelet.engine.common.runtime import Runtime
 from wavelet.engine.common.state import cloned, waves_of
 from wavelet.engine.common.step import Step
 from wavelet.engine.common.tool import tool_of
-from wavelet.engine.optimizers import Optimizers, together
 from wavelet.engine.runner.model import is_covered_by_ddp
 from wavelet.engine.synchronous.runtime import SynchronousRuntime
 from wavelet.exchange import Alone, Choice, check_exchange
 from wavelet.exchange.factory import asks_only_for_overlap, averages_all_ranks, choice_with_overlap
 from wavelet.exchange.tensor_parallel import is_tensor_parallel
 from wavelet.exchange.transport.fsdp import is_sharded
+from wavelet.optimizers import Optimizers, together
 from wavelet.waves.schedules import Schedule
 
 if TYPE_CHECKING:
-    from wavelet.waves.memory.plan import Plan
-    from wavelet.waves.memory.request import Request
+    from wavelet.budget.plan import Plan
+    from wavelet.budget.request import Request
 
 
 class Wavelet:
@@ -404,7 +404,7 @@ def _is_plan(plan: object) -> TypeGuard[Plan]:
     if plan is None:
         return False
 
-    from wavelet.waves.memory.plan import Plan
+    from wavelet.budget.plan import Plan
 
     return isinstance(plan, Plan)
 
@@ -413,6 +413,6 @@ def _memory_request(model: nn.Module, waves: int | str, budget: object, plan: ob
     if budget is None and plan is None and blocks is None:
         return None
 
-    from wavelet.waves.memory.request import Request
+    from wavelet.budget.request import Request
 
     return Request.of(model, waves, budget, plan, blocks)

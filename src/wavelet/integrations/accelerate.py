@@ -14,7 +14,6 @@ from wavelet._utils._torch.wrappers import JOIN, broadcast_buffers_if_due, only_
 from wavelet._utils.attributes import replaced_attributes
 from wavelet.engine import Wavelet
 from wavelet.engine.common.options import LossFunction
-from wavelet.engine.optimizers import optimizer_step
 from wavelet.engine.runner.model import ddp_modules, is_covered_by_ddp
 from wavelet.integrations.ddp import averages_as_ddp, keeping, stands_for_ddp, with_timeout
 from wavelet.integrations.extras import needing
@@ -22,6 +21,7 @@ from wavelet.integrations.gradient import ToolGradient
 from wavelet.integrations.run import Run
 from wavelet.integrations.schedule_log import ScheduleLog
 from wavelet.integrations.tools import check_options, obstacle_of, rule_of, scale_of, stand_aside
+from wavelet.optimizers import optimizer_step
 from wavelet.waves.schedules import Schedule
 
 with needing(__name__, "wavelet-train[accelerate]"):

@@ -14,12 +14,12 @@ from wavelet._utils._torch.tensors import version_of
 from wavelet._utils.attributes import replaced_attributes
 from wavelet.engine import Wavelet
 from wavelet.engine.common.tool import Tool, ToolLoss, Words
-from wavelet.engine.optimizers import rule_named
 from wavelet.integrations.gradient import RecordedBatch
 from wavelet.integrations.lightning_steps import recording_logs
 from wavelet.integrations.recording import Recording
 from wavelet.integrations.tools import is_trying, refuse_asynchronous
 from wavelet.model.loss import detached
+from wavelet.waves.update_rules import rule_named
 
 
 class AsynchronousLightningSteps(Tool):

@@ -19,13 +19,13 @@ from wavelet.devices.gradients import has_gradients
 from wavelet.engine import Wavelet
 from wavelet.engine.asynchronous.runtime import AsynchronousRuntime
 from wavelet.engine.common.tool import Tool, ToolLoss, Words
-from wavelet.engine.optimizers import rule_named
 from wavelet.integrations import trl
 from wavelet.integrations.gradient import RecordedBatch
 from wavelet.integrations.recording import Recording
 from wavelet.integrations.tools import is_trying, refuse_asynchronous, rule_of
 from wavelet.integrations.trainer_steps import recording_logs
 from wavelet.model.loss import num_targets
+from wavelet.waves.update_rules import rule_named
 
 _OWN_BACKWARD = (
     "an asynchronous rule does not support a training_step that runs a backward of its own: move its code into "

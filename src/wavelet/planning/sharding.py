@@ -17,11 +17,11 @@ from torch import Tensor, nn
 from wavelet._utils._torch.modules import has_forward_hooks
 from wavelet._utils.formats.versions import versioned
 from wavelet._utils.text.tables import Table, as_text, in_mebibytes, significant
+from wavelet.budget.budget import Budget
+from wavelet.budget.plan import BudgetError
+from wavelet.budget.profile import Profile, reading
 from wavelet.exchange.transport.fsdp import send_both_ways
 from wavelet.planning.simulation.cluster import Link
-from wavelet.waves.memory.budget import Budget
-from wavelet.waves.memory.plan import BudgetError
-from wavelet.waves.memory.profile import Profile, reading
 
 SLICES = (1, 2, 4, 8)
 """The numbers of slices into which a linear layer may be cut, so that only one slice is gathered at a time."""

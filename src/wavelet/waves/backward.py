@@ -11,8 +11,8 @@ from torch import Tensor
 from torch.autograd.graph import GradientEdge
 from torch.utils.hooks import RemovableHandle
 
+from wavelet._utils.waiting import Stopped, Turns
 from wavelet.model.graph import Graph
-from wavelet.waves.turns import Stopped, Turns
 from wavelet.waves.weight_gradients import Lookup, WeightGradient, find_weight_gradients
 
 _MAX_QUEUED = 8

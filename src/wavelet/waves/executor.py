@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from wavelet._utils._torch.profiler import profiler_range
+from wavelet._utils.waiting import NoProgressError, Stopped, Turns
 from wavelet.devices import flushes_denormals
 from wavelet.devices.cpu import threads_to_restore
 from wavelet.model.graph import Graph, interleave, saved_by_nodes
@@ -21,7 +22,6 @@ from wavelet.waves.backward import Accumulation, Backward
 from wavelet.waves.overlap.hazards import Hazards
 from wavelet.waves.progress_events import Watcher
 from wavelet.waves.schedules import Action, Schedule
-from wavelet.waves.turns import NoProgressError, Stopped, Turns
 
 
 class Forwarded(NamedTuple):

@@ -8,12 +8,15 @@ With K waves, the rules are:
 - ``neighbour``: Each wave has its own weights and optimizer state, and steps with the mean of the last K gradients.
 - ``delayed``: Each gradient is computed at weights that are K − 1 updates old, and is applied to the newest weights.
 
-``docs/update-rules.md`` has the details, and `wavelet.engine.asynchronous.rules` implements the last three rules.
+``docs/update-rules.md`` has the details, and `wavelet.waves.rules` implements the last three rules.
 """
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import NamedTuple
+
+AUTO_RESYNC = 32
+"""The value of ``resync="auto"``, in updates per wave; docs/update-rules.md gives the reason."""
 
 
 class Held(NamedTuple):

@@ -7,9 +7,9 @@ from torch import nn
 import wavelet
 from tests.support.models import assert_same, batches, conv, loss, mlp, trained_weights
 from tests.support.pairs import pairwise
+from wavelet.budget.costs import SMALL_BYTES, chain_of
+from wavelet.budget.search import best_interlock
 from wavelet.engine.asynchronous import memory
-from wavelet.waves.memory.costs import SMALL_BYTES, chain_of
-from wavelet.waves.memory.search import best_interlock
 
 from .ledger import Block, Ledger
 

@@ -18,8 +18,8 @@ import wavelet
 from tests.support.models import assert_same, batches, loss, mlp, trained_weights
 from tests.support.oracle import WHOLE_ROUNDS
 from tests.support.processes import completed
+from wavelet._utils import waiting
 from wavelet.engine.asynchronous import ordering
-from wavelet.waves import turns
 
 from .user_changes import each_rule
 
@@ -231,7 +231,7 @@ def test_ctrl_c_while_waiting():
 
 def interrupting(place):
     """A profiler that raises as Ctrl-C does, the ``place``-th time that Python looks for signals around a lock."""
-    numbers, files = itertools.count(1), (turns.__file__, ordering.__file__, threading.__file__)
+    numbers, files = itertools.count(1), (waiting.__file__, ordering.__file__, threading.__file__)
 
     def look(frame, event, _):
         watched = event in ("call", "c_return") and frame.f_code.co_filename in files

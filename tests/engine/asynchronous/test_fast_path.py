@@ -199,7 +199,7 @@ def test_a_trained_tensor_outside_the_model_is_still_refused():
 
 @pytest.mark.parametrize(("options", "is_fused"), [({}, True), ({"fused": False}, None), ({"microbatches": 1}, None)])
 def test_a_large_model_gets_the_fused_step(monkeypatch, options, is_fused):
-    monkeypatch.setattr("wavelet.engine.asynchronous.rules.rule._MIN_FUSED_ELEMENTS", 0)
+    monkeypatch.setattr("wavelet.waves.rules.rule._MIN_FUSED_ELEMENTS", 0)
     model, seen, batches = Text(depth=1), Log(), list(map(texts, range(4)))
     adam = partial(torch.optim.AdamW, eps=1e-4)
     wanted, optimizer = serial(model, classify, [batches], "neighbour", adam), adam(model.parameters())

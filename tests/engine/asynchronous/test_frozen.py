@@ -11,6 +11,7 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 import wavelet
 from tests.support import models, oracle
+from wavelet.waves.update_rules import RULES
 
 from .user_changes import momentum
 
@@ -66,7 +67,7 @@ class OfTrained(torch.optim.SGD):
         super().step()
 
 
-@pytest.mark.parametrize("update", wavelet.engine.optimizers.RULES)
+@pytest.mark.parametrize("update", RULES)
 def test_an_optimizer_may_ask_which_parameters_train(update):
     found = []
     for kind in (torch.optim.SGD, OfTrained):

@@ -12,7 +12,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 import wavelet
 from tests.support.models import assert_same, batches, loss, trained_weights
 from tests.support.oracle import Serial
-from wavelet.engine.asynchronous.optimizer import OptimizerCopy
+from wavelet.optimizers.optimizer_copy import OptimizerCopy
 
 from .optimizers import compare, each_rule, small
 

@@ -13,7 +13,7 @@ from torch import nn
 import wavelet
 from tests.support.models import assert_same, batches, loss, trained_weights
 from tests.support.oracle import Serial
-from wavelet.engine.asynchronous.optimizer import OptimizerCopy
+from wavelet.optimizers.optimizer_copy import OptimizerCopy
 
 from .optimizers import compare, each_rule, small
 

@@ -20,7 +20,7 @@ from tests.engine.engines import make, momentum, small
 from tests.support import oracle
 from tests.support.models import assert_same, batches, loss, trained_weights
 from tests.support.processes import completed
-from wavelet.waves.turns import NoProgressError, Turns
+from wavelet._utils.waiting import NoProgressError, Turns
 
 pytestmark = pytest.mark.usefixtures("asynchronous_rule", "hooks_in_waves")
 
@@ -264,7 +264,7 @@ def test_a_default_device_elsewhere_does_no_harm(rule):
 def test_the_timeout_restarts_after_the_process_was_suspended(monkeypatch):
     """As by Ctrl-Z: nobody has kept it waiting."""
     clock = SimpleNamespace(now=0.0, waits=0)
-    monkeypatch.setattr("wavelet.waves.turns.time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr("wavelet._utils.waiting.time", SimpleNamespace(monotonic=lambda: clock.now))
     turns = Turns(timeout=10.0)
 
     def wait(seconds):

@@ -13,10 +13,10 @@ import wavelet
 from tests.emulated_cuda.worker import on_cuda
 from tests.support.on_gpu import CUDA, assert_few_waits, batch_of, counted, loss, model_of, pair, plain_backward
 from tests.support.texts import Text, assert_close, assert_plain, classify, gradients, texts
+from wavelet.budget.costs import SMALL_BYTES
 from wavelet.devices import move
 from wavelet.integrations.transformers import WaveletTrainer
 from wavelet.testing import as_large_model
-from wavelet.waves.memory.costs import SMALL_BYTES
 
 DTYPES = {"float32": None, "bfloat16": torch.bfloat16}
 TOLERANCES = {"float32": 1e-5, "bfloat16": 3e-2}

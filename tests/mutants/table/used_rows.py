@@ -7,14 +7,14 @@ USED_ROWS = "tests/engine/synchronous/update/test_used_rows.py"
 MUTANTS = [
     Mutant(
         "used-rows-moments",
-        "engine/optimizers/table_rows.py",
+        "optimizers/table_rows.py",
         "_are_nonzero(companions)",
         "_are_nonzero(companions[:2])",
         f"{USED_ROWS}::test_a_state_that_is_edited_unseen_by_torch_is_respected[exp_avg_sq]",
     ),
     Mutant(
         "used-rows-coupled-decay",
-        "engine/optimizers/table_rows.py",
+        "optimizers/table_rows.py",
         'not options.get("decoupled_weight_decay")',
         "False",
         f"{USED_ROWS}::test_it_has_the_same_bits_or_is_dense[coupled-decay]",

@@ -1,8 +1,8 @@
 """Small clusters and layers, and an independent reference: the recurrence of the graph, rank by rank."""
 
+from wavelet.budget.profile import NO_CONTENTION
 from wavelet.planning.simulation.cluster import Cluster, Link
 from wavelet.planning.simulation.layers import Layers
-from wavelet.waves.memory.profile import NO_CONTENTION
 
 # Two ranks over links of one byte a second without latency: a ring takes as many seconds as there are bytes.
 PAIR = Cluster(hosts=2, inter=Link(1.0, 0.0))

@@ -4,12 +4,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.waves.memory.test_plan import profile_of
+from tests.budget.test_plan import profile_of
+from wavelet.budget.interlock import Interlock
+from wavelet.budget.profile import NO_CONTENTION, Contention
 from wavelet.planning.simulation.cluster import Link
 from wavelet.planning.simulation.cluster_file import parse_cluster, read_cluster
 from wavelet.planning.simulation.layers import Layers, layers_of
-from wavelet.waves.memory.interlock import Interlock
-from wavelet.waves.memory.profile import NO_CONTENTION, Contention
 
 CLUSTER = '[cluster]\nhosts = 4\nbandwidth = "100mbit"\nlatency = "1ms"\n'
 MODEL = "[model]\nforward = [1, 2]\nbackward = [2, 3.5]\nbytes = [4, 5]\n"

@@ -7,11 +7,11 @@ import numpy as np
 import pytest
 
 from tests.planning.simulation.clusters import PAIR, TWO
+from wavelet.budget.profile import NO_CONTENTION
 from wavelet.planning.simulation.cluster import Cluster, Link
 from wavelet.planning.simulation.comparison import compare, simulate_strategy
 from wavelet.planning.simulation.layers import Layers
 from wavelet.planning.simulation.strategies import dream, local, naive, wait_free, waves
-from wavelet.waves.memory.profile import NO_CONTENTION
 
 MIXED = Layers((1.0, 2.0, 0.5, 1.5), (3.0, 1.0, 2.5, 2.0), (9.0, 1.0, 6.0, 14.0), update=0.5, contention=NO_CONTENTION)
 STRATEGIES = [naive(), wait_free(7), waves(2, 7), local(4), dream(4)]

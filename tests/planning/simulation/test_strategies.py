@@ -11,6 +11,9 @@ from hypothesis import strategies as some
 
 from tests.planning.simulation.clusters import PAIR, TWO, reference
 from tests.support.chains import chain_of_parts
+from wavelet.budget.interlock import Interlock
+from wavelet.budget.profile import NO_CONTENTION, Contention
+from wavelet.budget.seconds import seconds_per_batch
 from wavelet.exchange import EASGD, SSDSGD, Gossip, LocalSGD, ParameterServer, ParzenSGD, partial_sync
 from wavelet.planning.simulation.cluster import Cluster, Link
 from wavelet.planning.simulation.comparison import simulate_strategy, to_take
@@ -18,9 +21,6 @@ from wavelet.planning.simulation.dag import SimulatedBucket, make_buckets
 from wavelet.planning.simulation.events import happen
 from wavelet.planning.simulation.layers import SHARED, Layers
 from wavelet.planning.simulation.strategies import dream, local, naive, of_exchange, wait_free, waves
-from wavelet.waves.memory.interlock import Interlock
-from wavelet.waves.memory.profile import NO_CONTENTION, Contention
-from wavelet.waves.memory.seconds import seconds_per_batch
 
 ONE = Layers((1.0,), (2.0,), (4.0,), update=1.0, contention=NO_CONTENTION)
 

@@ -10,9 +10,9 @@ from tests.support.compilers import hide_compilers, use_empty_cache
 from tests.support.processors import WITH_BF16_VECTORS, WITHOUT_BF16, imitate
 from wavelet._utils.native.compilers import find_compiler
 from wavelet.devices import allocator
-from wavelet.engine.optimizers import RULES
 from wavelet.tools.cli import diagnoses
 from wavelet.tools.cli.options import RuleOption
+from wavelet.waves.update_rules import RULES
 
 NAMES = ["char-lstm", "char-gpt", "digits-cnn", "digits-mobile", "mlp-small-ops"]
 

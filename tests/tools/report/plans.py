@@ -1,9 +1,9 @@
 """Plans of small chains, without a model."""
 
+from wavelet.budget.plan import make_plan
+from wavelet.budget.profile import Profile, Timing
+from wavelet.budget.recorders import BlockBytes, BlockSeconds
 from wavelet.tools.report.timeline import level_at
-from wavelet.waves.memory.plan import make_plan
-from wavelet.waves.memory.profile import Profile, Timing
-from wavelet.waves.memory.recorders import BlockBytes, BlockSeconds
 
 MIB = 2**20
 

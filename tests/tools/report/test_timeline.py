@@ -8,8 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.tools.report.plans import peak_of, plan, profile
+from wavelet.budget.costs import one_wave_bytes
 from wavelet.tools.report.timeline import TimelineSpan, level_at, measured_spans, memory_curve, predicted_spans
-from wavelet.waves.memory.costs import one_wave_bytes
 from wavelet.waves.progress_events import Event
 
 # Two blocks, two waves: batch 1 waits for batch 0 to come down before its second block.

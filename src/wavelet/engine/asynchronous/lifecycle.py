@@ -8,6 +8,7 @@ from contextlib import contextmanager, suppress
 from wavelet._utils._torch.compiler import is_tracing
 from wavelet._utils.fork import quiet_before_fork
 from wavelet._utils.text.warnings import TrainingWarning, warn
+from wavelet._utils.waiting import NoProgressError
 from wavelet.devices import Device
 from wavelet.engine.asynchronous.setup import Machinery
 from wavelet.engine.asynchronous.user_state import UserState
@@ -15,7 +16,6 @@ from wavelet.engine.asynchronous.wave import WaveGroup
 from wavelet.engine.common.runtime import OneCall
 from wavelet.exchange import Exchange, ExchangeError
 from wavelet.exchange.transport.channel import AmongRanks
-from wavelet.waves.turns import NoProgressError
 
 
 class Lifecycle:

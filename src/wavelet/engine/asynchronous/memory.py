@@ -6,19 +6,19 @@ from dataclasses import replace
 from typing import Any
 
 from wavelet._utils.text.warnings import BudgetWarning, warn
+from wavelet.budget.budget import Budget
+from wavelet.budget.costs import predict
+from wavelet.budget.edges import BlockEdges
+from wavelet.budget.gates import Passage
+from wavelet.budget.plan import Plan, make_plan
+from wavelet.budget.request import Request
 from wavelet.devices import Device
 from wavelet.devices.allocator import allocator_in_use
 from wavelet.engine.asynchronous.profiler import MakeEdges, Profiler, Watch
-from wavelet.engine.asynchronous.rules.rule import UpdateRule
 from wavelet.engine.asynchronous.wave import Wave, WaveGroup
 from wavelet.model.compiling import is_compiled
-from wavelet.waves.memory.budget import Budget
-from wavelet.waves.memory.costs import predict
-from wavelet.waves.memory.edges import BlockEdges
-from wavelet.waves.memory.gates import Passage
-from wavelet.waves.memory.plan import Plan, make_plan
-from wavelet.waves.memory.request import Request
 from wavelet.waves.progress_events import Event, timed
+from wavelet.waves.rules.rule import UpdateRule
 
 BATCHES_TO_TIME = 6
 """The batches per wave, after planning, on which the waves' contention is measured."""

@@ -4,7 +4,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from wavelet.waves.turns import Turns
+from wavelet._utils.waiting import Turns
 
 
 class OrderedTurns(Turns):

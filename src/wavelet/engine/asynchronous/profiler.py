@@ -11,15 +11,15 @@ import torch
 from torch import nn
 
 from wavelet.batch.shapes import Shapes, fits, shapes_in
+from wavelet.budget.blocks import CallRecorder, find_blocks, order_blocks
+from wavelet.budget.edges import BlockEdges
+from wavelet.budget.profile import NO_CONTENTION, Profile, Timing, model_print
+from wavelet.budget.recorders import BlockBytes, BlockSeconds, BytesRecorder, SecondsRecorder
+from wavelet.budget.seconds import contention_in, seconds_between
 from wavelet.devices import Device, bytes_of, tensors_in
-from wavelet.engine.asynchronous.rules.rule import UpdateRule
 from wavelet.engine.asynchronous.wave import Wave, WaveGroup
-from wavelet.waves.memory.blocks import CallRecorder, find_blocks, order_blocks
-from wavelet.waves.memory.edges import BlockEdges
-from wavelet.waves.memory.profile import NO_CONTENTION, Profile, Timing, model_print
-from wavelet.waves.memory.recorders import BlockBytes, BlockSeconds, BytesRecorder, SecondsRecorder
-from wavelet.waves.memory.seconds import contention_in, seconds_between
 from wavelet.waves.progress_events import Event, Watcher, timed
+from wavelet.waves.rules.rule import UpdateRule
 
 Lesson = Literal["calls", "bytes", "seconds"]
 MakeEdges = Callable[[], BlockEdges]

@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from wavelet._utils.text.warnings import TrainingWarning, warn
-from wavelet.engine.asynchronous.rules.rule import UpdateRule
-from wavelet.engine.optimizers.hyper_parameters import HyperParameters
 from wavelet.exchange import Count, Share
+from wavelet.optimizers.hyper_parameters import HyperParameters
+from wavelet.waves.rules.rule import UpdateRule
 
 _WARN_AFTER = 3
 _ALTERNATING_PARAMETERS = (

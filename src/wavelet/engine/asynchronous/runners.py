@@ -23,7 +23,6 @@ from wavelet.devices import Cpu, Device, make_own_device, tensors_in
 from wavelet.engine.asynchronous.validation import needs_plain_forwards
 from wavelet.engine.asynchronous.wave import Wave, WaveGroup
 from wavelet.engine.common.options import Options
-from wavelet.engine.optimizers import together
 from wavelet.engine.runner.chooser import TOO_SMALL
 from wavelet.engine.runner.context import BatchContext
 from wavelet.engine.runner.describing import PLAIN_BY_OPTIONS
@@ -33,6 +32,7 @@ from wavelet.engine.runner.runner import Runner
 from wavelet.engine.runner.shares import GradientRequest, Shares
 from wavelet.exchange import Alone
 from wavelet.microbatches.rehearsal import RehearsalClock
+from wavelet.optimizers import together
 from wavelet.tape.images.gate import are_large_images
 from wavelet.waves.schedules import Schedule
 

@@ -14,6 +14,8 @@ from wavelet._utils._torch.modules import BatchNorm
 from wavelet._utils.fabric import check_fabric
 from wavelet._utils.text.warnings import ScheduleWarning, warn
 from wavelet.batch.samples import Part
+from wavelet.budget import NewPath
+from wavelet.budget.plan import Plan
 from wavelet.devices.device import RandomState
 from wavelet.engine.asynchronous import validation
 from wavelet.engine.asynchronous.describing import IN_TURN, describe
@@ -32,11 +34,9 @@ from wavelet.engine.common.options import Options
 from wavelet.engine.common.runtime import Runtime
 from wavelet.engine.common.state import check_state, common_state, load_common, on_device, waves_of
 from wavelet.engine.common.step import Step
-from wavelet.engine.optimizers import HyperParameters
 from wavelet.exchange import Alone, Share
+from wavelet.optimizers import HyperParameters
 from wavelet.tape.entry.scopes import ModelScope, leave_alone
-from wavelet.waves.memory import NewPath
-from wavelet.waves.memory.plan import Plan
 from wavelet.waves.progress_events import Event
 from wavelet.waves.schedules import Schedule
 

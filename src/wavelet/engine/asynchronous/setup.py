@@ -12,8 +12,6 @@ from wavelet.devices.gradients import Gradients
 from wavelet.engine.asynchronous.forward import Forward
 from wavelet.engine.asynchronous.memory import Memory
 from wavelet.engine.asynchronous.model_checks import check_model
-from wavelet.engine.asynchronous.rules import IMPLEMENTATIONS
-from wavelet.engine.asynchronous.rules.rule import UpdateRule
 from wavelet.engine.asynchronous.runners import Runners, against_runners
 from wavelet.engine.asynchronous.sharded import sharded_tensors
 from wavelet.engine.asynchronous.tensors import WaveTensors
@@ -22,13 +20,15 @@ from wavelet.engine.asynchronous.validation import check_sparse_gradients
 from wavelet.engine.asynchronous.wave import WaveGroup
 from wavelet.engine.common.meeting import meet_ranks
 from wavelet.engine.common.options import Options
-from wavelet.engine.optimizers import LossScale
 from wavelet.exchange import Exchange, ExchangeRuntime, Share
 from wavelet.exchange.sync.rows import embeddings_of
 from wavelet.exchange.transport.fsdp import is_sharded
 from wavelet.microbatches.rehearsal import RehearsalClock
 from wavelet.model.buffers_and_attributes import BufferSlots
 from wavelet.model.compiling import compiled_forward
+from wavelet.optimizers import LossScale
+from wavelet.waves.rules import IMPLEMENTATIONS
+from wavelet.waves.rules.rule import UpdateRule
 
 
 class Machinery(NamedTuple):

@@ -6,11 +6,11 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
+from wavelet._utils.waiting import Turns
 from wavelet.devices import HostValue
 from wavelet.engine.asynchronous.wave import WaveTask
 from wavelet.engine.common.step import LostBatchError, Step
 from wavelet.microbatches.merging import joined
-from wavelet.waves.turns import Turns
 
 
 @dataclass(frozen=True)

@@ -20,12 +20,12 @@ from wavelet._utils.text.warnings import TrainingWarning, warn
 from wavelet.devices import local
 from wavelet.devices.fingerprint import fingerprints
 from wavelet.devices.gradients import has_gradients
-from wavelet.engine.asynchronous.rules.rule import UpdateRule
 from wavelet.engine.asynchronous.tensors import WaveTensors
-from wavelet.engine.optimizers import HyperParameters, changed_entries, members, read_hyper_parameters
 from wavelet.exchange.transport.fsdp import is_sharded, reshard
 from wavelet.model.buffers_and_attributes import BufferSlots, Values, cloned, fits
 from wavelet.model.guarded import Guard
+from wavelet.optimizers import HyperParameters, changed_entries, members, read_hyper_parameters
+from wavelet.waves.rules.rule import UpdateRule
 
 
 class UserState:

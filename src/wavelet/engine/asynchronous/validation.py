@@ -11,9 +11,9 @@ from wavelet.devices import local
 from wavelet.devices.device import RandomState
 from wavelet.engine.common.options import Options
 from wavelet.engine.common.validation import check_all_optimized, check_inside_model, needs_closure
-from wavelet.engine.optimizers import members
 from wavelet.exchange.transport.fsdp import is_sharded
 from wavelet.model.compiling import is_compiled
+from wavelet.optimizers import members
 
 
 def check_optimizer_copies(optimizer: Optimizer, model: nn.Module) -> None:

@@ -11,15 +11,15 @@ from typing import Any
 from torch import Tensor, nn
 
 from wavelet._utils.interrupts import living_threads
+from wavelet._utils.waiting import NoProgressError, Stopped
 from wavelet.devices import Device, HostValue
 from wavelet.engine.asynchronous.ordering import OrderedTurns
-from wavelet.engine.asynchronous.rules.rule import UpdateRule
 from wavelet.engine.asynchronous.tensors import WaveTensors
-from wavelet.engine.optimizers import HyperParameters
 from wavelet.exchange import Share
+from wavelet.optimizers import HyperParameters
 from wavelet.tape.entry.scopes import leave_alone, on_this_thread
 from wavelet.waves.progress_events import Watcher
-from wavelet.waves.turns import NoProgressError, Stopped
+from wavelet.waves.rules.rule import UpdateRule
 
 
 def wave_name(index: int) -> str:

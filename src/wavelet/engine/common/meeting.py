@@ -14,8 +14,8 @@ from wavelet._version import __version__
 from wavelet.devices import tensors_in
 from wavelet.engine.common.forward_overlap import lasting_obstacle
 from wavelet.engine.common.options import Options
-from wavelet.engine.optimizers import Numbers, kind, read_hyper_parameters
 from wavelet.exchange import Alone, Exchange, connect
+from wavelet.optimizers import Numbers, kind, read_hyper_parameters
 
 
 def meet_ranks(

@@ -11,13 +11,13 @@ from torch import Tensor, nn
 
 from wavelet.engine.common.tool import Tool, Words, tool_of
 from wavelet.engine.common.validation import check_switch
-from wavelet.engine.optimizers import UpdateSettings
 from wavelet.exchange import Choice
 from wavelet.exchange.choice import check_whole
 from wavelet.tape.switches import Switches
+from wavelet.waves.update_rules import UpdateSettings
 
 if TYPE_CHECKING:
-    from wavelet.waves.memory.request import Request
+    from wavelet.budget.request import Request
 
 LossFunction = Callable[[nn.Module, Any], "Tensor | Mapping[str, Any]"]
 

@@ -15,14 +15,14 @@ from wavelet._utils._torch.optimizers import mark_stepped
 from wavelet.engine.common.options import Options
 from wavelet.engine.common.step import Step
 from wavelet.engine.common.validation import check_scheduler
-from wavelet.engine.optimizers import members
 from wavelet.exchange import Exchange
 from wavelet.microbatches.rehearsal import RehearsalClock
+from wavelet.optimizers import members
 from wavelet.waves.progress_events import Event
 from wavelet.waves.schedules import Schedule
 
 if TYPE_CHECKING:
-    from wavelet.waves.memory.plan import Plan
+    from wavelet.budget.plan import Plan
 
 
 class Scheduling:

@@ -17,12 +17,11 @@ from wavelet._utils._torch.modules import Loss
 from wavelet._utils.signatures import signature_of
 from wavelet._utils.text.warnings import TrainingWarning, warn
 from wavelet.devices import move
-from wavelet.engine.optimizers import UpdateSettings, members, rule_named
 from wavelet.exchange.choice import check_whole
+from wavelet.optimizers import members
+from wavelet.waves.update_rules import AUTO_RESYNC, UpdateSettings, rule_named
 
 MAX_WAVES = 64
-AUTO_RESYNC = 32
-"""The value of ``resync="auto"``, in updates per wave; docs/update-rules.md gives the reason."""
 
 
 def check(

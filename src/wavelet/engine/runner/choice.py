@@ -6,11 +6,11 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, NamedTuple
 
+from wavelet._utils.waiting import Turns
 from wavelet.microbatches.split import Split
 from wavelet.tape.switches import Switches
 from wavelet.waves.progress_events import Watcher
 from wavelet.waves.schedules import Schedule
-from wavelet.waves.turns import Turns
 
 if TYPE_CHECKING:
     from wavelet.engine.runner.inside.modules import InsideModules

@@ -14,6 +14,7 @@ from typing import Any
 from torch import Tensor
 
 from wavelet._utils._torch.autograd import clear_cached_weights
+from wavelet._utils.waiting import Turns
 from wavelet.devices import move
 from wavelet.engine.common.options import Options
 from wavelet.engine.runner.choice import BatchChoice
@@ -31,7 +32,6 @@ from wavelet.model.outputs import without_caches
 from wavelet.tape.switches import Switches
 from wavelet.waves.executor import Forwarded, Work
 from wavelet.waves.progress_events import Watcher
-from wavelet.waves.turns import Turns
 
 
 class BatchGradient(Work):

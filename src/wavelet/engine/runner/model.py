@@ -19,11 +19,11 @@ from wavelet._utils._torch.modules import (
 from wavelet._utils._torch.processor import HALVES
 from wavelet._utils._torch.wrappers import gathered
 from wavelet._utils.attributes import replaced_attributes
-from wavelet.engine.optimizers.table_rows import LARGE_TABLE
 from wavelet.exchange.tensor_parallel import is_tensor_parallel
 from wavelet.exchange.transport.fsdp import is_sharded, reshard
 from wavelet.model.compiling import are_any_compiled, compiled_forward
 from wavelet.model.module_tree import ModuleTree
+from wavelet.optimizers.table_rows import LARGE_TABLE
 
 _MOSTLY_FROZEN = 0.25
 """With less than this part of the weights trained, their gradients are too little work to keep a wave busy."""

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from wavelet._utils.fabric import allowing_any_backward
+from wavelet._utils.waiting import NoProgressError
 from wavelet.devices import make_own_device, tensors_in
 from wavelet.devices.host import host_copies
 from wavelet.engine.common.forward_overlap import lasting_obstacle, overlap_line
@@ -19,7 +20,6 @@ from wavelet.engine.common.options import Options
 from wavelet.engine.common.runtime import OneCall
 from wavelet.engine.common.step import FinishedStep, Step
 from wavelet.engine.common.validation import check_inside_model
-from wavelet.engine.optimizers import optimizer_step
 from wavelet.engine.runner.context import BatchContext
 from wavelet.engine.runner.model import Model
 from wavelet.engine.runner.peers import Peers
@@ -28,8 +28,8 @@ from wavelet.engine.runner.shares import Shares
 from wavelet.engine.synchronous.update.updater import Updater
 from wavelet.exchange import ExchangeError
 from wavelet.microbatches.rehearsal import RehearsalClock
+from wavelet.optimizers import optimizer_step
 from wavelet.tape.entry.scopes import ModelScope, leave_alone
-from wavelet.waves.turns import NoProgressError
 
 if TYPE_CHECKING:
     from wavelet.engine.synchronous.ranks.rank_sync import RankSync

@@ -25,7 +25,7 @@ from wavelet.waves.progress_events import Event
 from wavelet.waves.schedules import Schedule
 
 if TYPE_CHECKING:
-    from wavelet.waves.memory.plan import Plan
+    from wavelet.budget.plan import Plan
 
 
 class SynchronousRuntime(Runtime):

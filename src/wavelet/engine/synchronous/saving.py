@@ -11,9 +11,9 @@ from torch.optim import Optimizer
 from wavelet.devices import local
 from wavelet.devices.gradients import multiply_
 from wavelet.engine.common.state import map_state
-from wavelet.engine.optimizers import LossScale, changed_entries, kind, members
-from wavelet.engine.optimizers.optimizer_state import check_optimizer_state, load_optimizer_state, spread_as
 from wavelet.engine.runner.model import Model
+from wavelet.optimizers import LossScale, changed_entries, kind, members
+from wavelet.optimizers.optimizer_state import check_optimizer_state, load_optimizer_state, spread_as
 
 
 def save(model: Model, optimizer: Optimizer, scale: LossScale | None) -> dict[str, Any]:

@@ -181,7 +181,7 @@ def options_for(
     if waves:
         raise ValueError("a budget has no room for the gradient that the waves keep during a forward: choose one")
     if not _is_budget(budget):
-        from wavelet.waves.memory.budget import Budget
+        from wavelet.budget.budget import Budget
 
         Budget.of(budget)
     return {**options, "budget": budget}

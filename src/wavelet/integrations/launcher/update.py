@@ -20,9 +20,9 @@ from wavelet._utils._torch import foreach
 from wavelet._utils._torch.lookups import finish_all_updates
 from wavelet._utils._torch.patches import Patch, lend_attribute
 from wavelet.devices.zeros import release_as_zeros_
-from wavelet.engine.optimizers.optimizer_step import may_fuse, suits_fused_kernel
-from wavelet.engine.optimizers.table_rows import LARGE_TABLE, few_used_rows, write_step
 from wavelet.exact_waves.steps import SURROUNDINGS
+from wavelet.optimizers.optimizer_step import may_fuse, suits_fused_kernel
+from wavelet.optimizers.table_rows import LARGE_TABLE, few_used_rows, write_step
 from wavelet.tape.entry.scopes import Scope, leave_alone
 from wavelet.tape.forward import here
 

@@ -9,11 +9,11 @@ from typing import Any, NamedTuple
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from wavelet._utils.waiting import Turns
 from wavelet.devices.gradients import Gradients, take_gradients
 from wavelet.exchange import Count, Exchange, ExchangeRuntime, Share
 from wavelet.exchange.sync.rows import embeddings_of
 from wavelet.integrations.updates.counts import UpdateCounts
-from wavelet.waves.turns import Turns
 
 
 class ScriptTraining(NamedTuple):

@@ -21,17 +21,16 @@ from wavelet._utils.fork import quiet_before_fork
 from wavelet._utils.text.warnings import ExchangeWarning, users_frame, warn
 from wavelet.devices import make_own_device
 from wavelet.devices.gradients import Gradients, copy_all, give_gradients, take_gradients
-from wavelet.engine.asynchronous.rules import IMPLEMENTATIONS
-from wavelet.engine.common.validation import AUTO_RESYNC
-from wavelet.engine.optimizers.hyper_parameters import HyperParameters, changed_entries, read_hyper_parameters
 from wavelet.exact_waves.arrival import Arrival
 from wavelet.exact_waves.steps import with_groups
 from wavelet.exchange import Count, Share
 from wavelet.integrations.updates.exchanging import ExchangedSteps, ScriptTraining
 from wavelet.model.module_contents import are_identical
+from wavelet.optimizers.hyper_parameters import HyperParameters, changed_entries, read_hyper_parameters
 from wavelet.tape.entry.scopes import leave_alone, on_this_thread
 from wavelet.tape.recording.held import have_same_bits
-from wavelet.waves.update_rules import UpdateSettings
+from wavelet.waves.rules import IMPLEMENTATIONS
+from wavelet.waves.update_rules import AUTO_RESYNC, UpdateSettings
 
 NUM_WAVES = 2
 

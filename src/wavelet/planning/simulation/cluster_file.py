@@ -10,9 +10,9 @@ from msgspec import DecodeError, Meta, Struct, structs, toml
 
 from wavelet._utils.text.files import read_text
 from wavelet._utils.text.quantities import bits_per_second, seconds_in
+from wavelet.budget.profile import Contention
 from wavelet.planning.simulation.cluster import Cluster, Link
 from wavelet.planning.simulation.layers import SHARED, Layers
-from wavelet.waves.memory.profile import Contention
 
 _MB = 2**20
 _EXAMPLE = 'Under [cluster], write entries such as hosts = 4, bandwidth = "1 Gbit/s" and latency = "5 ms"'

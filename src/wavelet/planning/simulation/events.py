@@ -16,9 +16,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from wavelet.budget.profile import Contention
 from wavelet.planning.simulation.cluster import Cluster, Floats
 from wavelet.planning.simulation.dag import COMPUTE, INPUT, Task
-from wavelet.waves.memory.profile import Contention
 
 Integers = NDArray[np.int64]
 
@@ -47,7 +47,7 @@ def happen(
 ) -> Happened:
     """Simulate a task graph on a cluster.
 
-    A rank's compute lanes slow each other down, as in `wavelet.waves.memory.seconds`. An exchange also slows them down,
+    A rank's compute lanes slow each other down, as in `wavelet.budget.seconds`. An exchange also slows them down,
     by the share of the processor that it takes.
 
     Args:

@@ -3,9 +3,9 @@
 from dataclasses import dataclass, replace
 from itertools import accumulate
 
-from wavelet.waves.memory.costs import chain_of, contention_under
-from wavelet.waves.memory.interlock import Interlock
-from wavelet.waves.memory.profile import NO_CONTENTION, Contention, Profile
+from wavelet.budget.costs import chain_of, contention_under
+from wavelet.budget.interlock import Interlock
+from wavelet.budget.profile import NO_CONTENTION, Contention, Profile
 
 SHARED = Contention(2.0, 2.0)
 """The contention that is assumed without a measurement: concurrent work takes twice as long, so waves gain nothing."""

@@ -21,13 +21,13 @@ from torch.optim import Optimizer
 from wavelet.devices import move, num_samples
 from wavelet.devices.device import autocasting
 from wavelet.engine.autotune import trial, untouched
-from wavelet.engine.optimizers import optimizer_step
 from wavelet.engine.synchronous.runtime import SynchronousRuntime
 from wavelet.engine.wavelet import Wavelet
 from wavelet.exchange import Alone
 from wavelet.exchange.sync.rows import embeddings_of
 from wavelet.model.graph import Graph
 from wavelet.model.loss import split_result
+from wavelet.optimizers import optimizer_step
 from wavelet.planning.simulation.layers import Layers
 from wavelet.planning.simulation.workload import UsedRows, Workload
 from wavelet.tape.entry.scopes import leave_alone, on_this_thread

@@ -21,6 +21,7 @@ from itertools import pairwise
 import torch
 
 from wavelet import exchange
+from wavelet.budget.interlock import Interlock
 from wavelet.exchange.buckets import LEAST_BYTES, NUM_BUCKETS, NUM_BUCKETS_IN_HALVES
 from wavelet.exchange.compression.codecs import codec_of
 from wavelet.exchange.compression.gradients import Coarse
@@ -29,7 +30,6 @@ from wavelet.planning.simulation.cluster import Cluster
 from wavelet.planning.simulation.dag import COMPUTE, Dag, SimulatedBucket, Task, TaskKind, make_buckets
 from wavelet.planning.simulation.layers import Layers
 from wavelet.planning.simulation.workload import Workload
-from wavelet.waves.memory.interlock import Interlock
 
 Build = Callable[[Dag, int], None]
 Mix = Callable[[Dag, int, float, Iterable[int]], int]

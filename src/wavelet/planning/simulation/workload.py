@@ -4,8 +4,8 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import Any, NamedTuple
 
+from wavelet.budget.profile import Contention
 from wavelet.planning.simulation.layers import Layers
-from wavelet.waves.memory.profile import Contention
 from wavelet.waves.schedules import Action, Optimization, Schedule
 
 

@@ -18,6 +18,7 @@ from torch import Tensor
 
 from wavelet._utils._torch.tensors import relative_error
 from wavelet._utils.turns import Spread, speedups, take_turns
+from wavelet.budget.plan import BudgetError
 from wavelet.devices import move
 from wavelet.devices.allocator import MemoryReuse
 from wavelet.devices.device import autocasting
@@ -29,7 +30,6 @@ from wavelet.tape.entry.scopes import ModelScope, leave_alone
 from wavelet.tape.programs.stacks import as_long_run
 from wavelet.testing import as_large_model
 from wavelet.tools.report.meters import added_bytes, most_reserved, seconds_of
-from wavelet.waves.memory.plan import BudgetError
 
 PLAIN, DEFAULT, ALWAYS, BUDGET = "plain loop", "default", "always skipping", "half the memory"
 PROGRAMS, OVERLAPPED, PAPERS_RULE = "programs", "overlapped accumulation", "the paper's rule"

@@ -200,7 +200,7 @@ def _largest_rates(job: Job) -> tuple[dict[str, list[float]], str]:
     import torch
 
     from wavelet.engine.measure import rate_times_curvature
-    from wavelet.engine.optimizers.stability import largest_stable
+    from wavelet.optimizers.stability import largest_stable
 
     group = job.optimizer.param_groups[0]
     momentum = group.get("momentum", group.get("betas", (0.0,))[0])

@@ -33,8 +33,8 @@ from wavelet.tools.cli.options import (
 from wavelet.tools.report.progress import measuring
 
 if TYPE_CHECKING:
+    from wavelet.budget.plan import Plan
     from wavelet.planning import ShardingPlan
-    from wavelet.waves.memory.plan import Plan
 
 
 def profile(
@@ -100,13 +100,13 @@ def plan(
         raise CommandError("--cluster describes several ranks: give --ranks too")
     if waves != "auto" and not (waves.isdecimal() and 1 <= int(waves) <= 3):
         raise CommandError(f"--waves {waves} makes no sense: give auto, 1, 2 or 3")
+    from wavelet.budget.budget import Budget
+    from wavelet.budget.plan import BudgetError, make_plan
     from wavelet.planning import plan_sharding
     from wavelet.planning.simulation.cluster import Link
     from wavelet.planning.simulation.cluster_file import read_cluster
     from wavelet.tools.cli.reports import profile_job
     from wavelet.tools.cli.tradeoff import measure_tradeoff, tradeoff_table, try_budget
-    from wavelet.waves.memory.budget import Budget
-    from wavelet.waves.memory.plan import BudgetError, make_plan
 
     with refusing(ValueError):
         wanted = Budget.of(int(budget) if budget.isdecimal() else budget)

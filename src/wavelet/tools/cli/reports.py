@@ -14,6 +14,10 @@ from torch.utils.checkpoint import checkpoint
 
 from wavelet._utils.text.tables import significant
 from wavelet._utils.text.terminal import command_line
+from wavelet.budget.costs import one_wave_bytes
+from wavelet.budget.interlock import Interlock
+from wavelet.budget.plan import Plan, make_plan
+from wavelet.budget.profile import Profile
 from wavelet.engine.measure import first_samples, profile
 from wavelet.jobs import Job
 from wavelet.planning.simulation.recorder import record_workloads
@@ -27,10 +31,6 @@ from wavelet.tools.report.page import Page, RunSummary, render_page
 from wavelet.tools.report.progress import measuring
 from wavelet.tools.report.timeline import TimelineSpan, is_serial, predicted_spans
 from wavelet.tools.report.usage import Usage, usage_of_waves
-from wavelet.waves.memory.costs import one_wave_bytes
-from wavelet.waves.memory.interlock import Interlock
-from wavelet.waves.memory.plan import Plan, make_plan
-from wavelet.waves.memory.profile import Profile
 from wavelet.waves.schedules import Schedule
 
 BUDGET_OF_A_PROFILE = "1.25x"

@@ -14,6 +14,8 @@ from wavelet._utils.text.files import read_text
 from wavelet._utils.text.quantities import bits_per_second
 from wavelet._utils.text.tables import show
 from wavelet._utils.text.terminal import command_line
+from wavelet.budget.plan import make_plan
+from wavelet.budget.profile import Profile
 from wavelet.exchange.parsing import complete_choice_of
 from wavelet.planning.simulation.cluster import MOST_RANKS, Cluster
 from wavelet.planning.simulation.cluster_file import ClusterFile
@@ -51,8 +53,6 @@ from wavelet.tools.report.simulation import (
     render_simulation,
     verdict,
 )
-from wavelet.waves.memory.plan import make_plan
-from wavelet.waves.memory.profile import Profile
 
 _BANDWIDTHS_PER_TABLE = 5
 """This many fit the width of a terminal."""

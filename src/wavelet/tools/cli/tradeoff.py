@@ -10,6 +10,7 @@ from statistics import median
 from typing import Any, NamedTuple
 
 from wavelet._utils.text.tables import Table, mebibytes, significant
+from wavelet.budget.plan import BudgetError, Plan
 from wavelet.engine.autotune import trial, untouched
 from wavelet.exchange import Alone
 from wavelet.jobs import Job
@@ -17,7 +18,6 @@ from wavelet.jobs.loops import WavesLoop
 from wavelet.tools.report.frontier import Point
 from wavelet.tools.report.meters import seconds_of
 from wavelet.tools.report.progress import measuring
-from wavelet.waves.memory.plan import BudgetError, Plan
 from wavelet.waves.schedules import Schedule
 
 PLAIN = "plain loop"

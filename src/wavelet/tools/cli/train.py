@@ -206,13 +206,13 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
     saved = _take_up_saved_run(save, resume_from)
     data = read_and_show_data(job)
     with in_phase(Phase.IMPORTING):  # only now, since it takes seconds
+        from wavelet.budget.plan import BudgetError
         from wavelet.engine.common.validation import MAX_WAVES
         from wavelet.jobs.best_epoch import BestEpoch
         from wavelet.jobs.loops import WavesLoop
         from wavelet.jobs.metrics import Validator
         from wavelet.tools.cli import train_results, training
         from wavelet.tools.cli.saving import Saver
-        from wavelet.waves.memory.plan import BudgetError
 
     options["waves"] = _count("--waves", waves, MAX_WAVES)
     options["budget"] = _budget(budget)
@@ -405,7 +405,7 @@ def _budget(text: str | None) -> int | str | None:
     """Parse ``--budget`` into the engine's argument."""
     if text is None:
         return None
-    from wavelet.waves.memory.budget import Budget
+    from wavelet.budget.budget import Budget
 
     budget = int(text) if text.isdecimal() else text
     with refusing(ValueError):

@@ -12,6 +12,7 @@ from typing import Any, cast
 from wavelet._utils.phases import Phase, in_phase
 from wavelet._utils.text.tables import significant
 from wavelet._utils.text.warnings import WaveletWarning, warn
+from wavelet.budget.plan import Plan
 from wavelet.exchange import Alone
 from wavelet.jobs import Job
 from wavelet.jobs.best_epoch import BestEpoch
@@ -27,7 +28,6 @@ from wavelet.tools.report.machine import peak_resident_bytes
 from wavelet.tools.report.phase_log import PhaseLog, Stopwatch
 from wavelet.tools.report.progress import Bar, LossLog, measuring, tell
 from wavelet.tools.report.timeline import TimelineSpan, measured_spans
-from wavelet.waves.memory.plan import Plan
 from wavelet.waves.schedules import Schedule
 
 NUM_FINAL_LOSSES = 10

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from wavelet._utils.text.tables import significant
+from wavelet.budget.plan import WORTH_A_WAVE
 from wavelet.tools.report.style import Colours, axis, layout, plain, rounded
-from wavelet.waves.memory.plan import WORTH_A_WAVE
 
 MIB = 2**20
 

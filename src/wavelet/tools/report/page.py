@@ -7,14 +7,14 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from wavelet._utils.text.tables import in_mebibytes, significant
+from wavelet.budget.plan import Plan, schedule_table, work_unit
+from wavelet.budget.profile import block_table
 from wavelet.engine.asynchronous.wave import wave_name
 from wavelet.tools.report.frontier import Point, frontier_figure, gain_in_words
 from wavelet.tools.report.losses import Losses, loss_figure
 from wavelet.tools.report.style import DARK, LIGHT, Colours
 from wavelet.tools.report.timeline import TimelineSpan, opening_in_words, timeline_figure, views
 from wavelet.tools.report.usage import Usage, usage_figure
-from wavelet.waves.memory.plan import Plan, schedule_table, work_unit
-from wavelet.waves.memory.profile import block_table
 from wavelet.waves.schedules import Schedule
 
 UNITS = {"saved": "MiB", "grads": "MiB", "peak fwd": "MiB", "peak bwd": "MiB", "fwd": "ms", "bwd": "ms"}

@@ -12,12 +12,12 @@ from itertools import pairwise
 from typing import Any, Literal, NamedTuple
 
 from wavelet._utils.text.tables import significant
+from wavelet.budget.costs import chain_of, contention_under, waiting_round
+from wavelet.budget.plan import Plan, work_unit
+from wavelet.budget.profile import Profile
+from wavelet.budget.seconds import simulate
 from wavelet.engine.asynchronous.wave import wave_name
 from wavelet.tools.report.style import Colours, axis, layout, plain, rounded
-from wavelet.waves.memory.costs import chain_of, contention_under, waiting_round
-from wavelet.waves.memory.plan import Plan, work_unit
-from wavelet.waves.memory.profile import Profile
-from wavelet.waves.memory.seconds import simulate
 from wavelet.waves.progress_events import Event
 
 Kind = Literal["forward", "backward", "turn", "wait"]

@@ -3,9 +3,9 @@
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+from wavelet.budget.profile import Profile
 from wavelet.engine.asynchronous.wave import wave_name
 from wavelet.tools.report.timeline import TimelineSpan, level_at, memory_curve
-from wavelet.waves.memory.profile import Profile
 
 PROCESS = 1
 

@@ -17,11 +17,11 @@ from itertools import accumulate
 from wavelet._utils._torch.autograd import next_node_number
 from wavelet._utils._torch.interception import without_modes
 from wavelet._utils._torch.tensors import storage_id
+from wavelet._utils.waiting import Stopped, Turns
 from wavelet.devices.streams import Streams
 from wavelet.model.graph import SavedByNode
 from wavelet.waves.executor import use_threads
 from wavelet.waves.progress_events import Watcher
-from wavelet.waves.turns import Stopped, Turns
 
 MARGIN = 0.15
 """The fraction by which two waves may exceed the peak of one.

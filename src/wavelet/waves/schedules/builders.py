@@ -33,7 +33,7 @@ def tick_tock(microbatches: int, threads: int, waves: int = 2, tail: Tail = "sha
 
     `wavelet.waves.executor` runs this schedule. For whole batches, `wavelet.engine.synchronous.overlap.overlapper`
     chooses it, and `wavelet.waves.overlap.valley` keeps each forward within the memory that the backward frees. The
-    Wavelet paper also overlaps across updates, which `wavelet.engine.asynchronous.rules.neighbour` implements.
+    Wavelet paper also overlaps across updates, which `wavelet.waves.rules.neighbour` implements.
     """
     waves, last = min(waves, microbatches), microbatches - 1
     share = max(1, threads // waves)

@@ -17,10 +17,10 @@ from tests.support.logs import Log
 from tests.support.models import assert_same
 from tests.support.texts import Text, assert_close, gradients, joined, next_token, texts
 from tests.waves.test_executor import sleeping
+from wavelet.budget.footprint import Footprint
 from wavelet.devices import allocator
 from wavelet.devices.available_memory import available_bytes
 from wavelet.tools.report import timeline
-from wavelet.waves.memory.footprint import Footprint
 
 MIB = 2**20
 
@@ -234,7 +234,7 @@ def test_available_memory_respects_an_enclosing_cgroup(monkeypatch, tmp_path, li
 def test_an_automatic_budget_is_logged_and_resumed_while_it_fits(monkeypatch, caplog):
     budgets, state = [], None
     for free in (40, 80, 20):
-        monkeypatch.setattr("wavelet.waves.memory.budget.available_bytes", lambda device, free=free: free * MIB)
+        monkeypatch.setattr("wavelet.budget.budget.available_bytes", lambda device, free=free: free * MIB)
         model = Text()
         with (
             caplog.at_level(logging.INFO),

@@ -12,9 +12,9 @@ from torch.utils.checkpoint import checkpoint
 
 import wavelet
 from tests.support.texts import assert_close, gradients
+from wavelet._utils.waiting import Turns
 from wavelet.waves.backward import Backward
 from wavelet.waves.overlap import valley
-from wavelet.waves.turns import Turns
 
 from .cases import OVERLAPPING, assert_same_buffers, classify, cnn, compare, images, overlaps, update_of
 

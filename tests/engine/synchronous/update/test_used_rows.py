@@ -223,7 +223,7 @@ def test_an_interrupt_before_the_step_changes_nothing(monkeypatch):
     def interrupt(*_):
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("wavelet.engine.optimizers.optimizer_step.clip", interrupt)
+    monkeypatch.setattr("wavelet.optimizers.optimizer_step.clip", interrupt)
     with pytest.raises(KeyboardInterrupt):
         run.train([2])
     torch.testing.assert_close(run.state(), before, rtol=0, atol=0)

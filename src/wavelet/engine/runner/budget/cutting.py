@@ -8,6 +8,7 @@ import torch
 from wavelet.batch.cost import largest_first
 from wavelet.batch.padding import needed_widths, sample_lengths, trim
 from wavelet.batch.rows import Rows
+from wavelet.budget.footprint import Footprint
 from wavelet.engine.runner.budget.fitting import Fitting
 from wavelet.engine.runner.budget.meter import Meter
 from wavelet.engine.runner.budget.recompute import recomputable
@@ -15,7 +16,6 @@ from wavelet.engine.runner.context import BatchContext
 from wavelet.engine.runner.gradient import is_direct
 from wavelet.microbatches.split import Split
 from wavelet.tape.switches import Switches
-from wavelet.waves.memory.footprint import Footprint
 
 _ROOM_FOR_OVERLAP = 1.7
 """The activation memory, as a multiple of one microbatch's peak, at which two waves hardly wait for each other."""

@@ -1,10 +1,10 @@
 """Builds the `BudgetError` for a batch that does not fit."""
 
+from wavelet.budget.costs import one_wave_bytes
+from wavelet.budget.plan import BudgetError, at_least
+from wavelet.budget.profile import Profile
 from wavelet.engine.runner.budget.resting import Resting
 from wavelet.microbatches.split import Split
-from wavelet.waves.memory.costs import one_wave_bytes
-from wavelet.waves.memory.plan import BudgetError, at_least
-from wavelet.waves.memory.profile import Profile
 
 
 def too_small(profile: Profile, resting: Resting, split: Split, recomputed: int) -> BudgetError:

@@ -21,12 +21,12 @@ from typing import Any
 from torch import nn
 
 from wavelet.batch.shapes import shapes_in
+from wavelet.budget.footprint import Footprint
+from wavelet.budget.recorders import BlockBytes
+from wavelet.budget.sizing import GROWTH, Search, cut_evenly, num_fitting
 from wavelet.engine.runner.budget.meter import MeasuredStep, Meter, may_be_due_to_samples
 from wavelet.microbatches.split import Split
 from wavelet.tape.switches import Switches
-from wavelet.waves.memory.footprint import Footprint
-from wavelet.waves.memory.recorders import BlockBytes
-from wavelet.waves.memory.sizing import GROWTH, Search, cut_evenly, num_fitting
 
 _PROPORTIONAL = 0.8
 """If more than this share of a measurement grows with the samples, a larger one would hardly tighten the bound."""

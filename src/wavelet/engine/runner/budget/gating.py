@@ -11,16 +11,16 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
+from wavelet._utils.waiting import Turns
+from wavelet.budget.edges import BlockEdges
+from wavelet.budget.gates import NewPath, Passage
+from wavelet.budget.interlock import Chain, Interlock
 from wavelet.devices import Device
 from wavelet.devices.device import RandomState
 from wavelet.engine.runner.budget.fitting import Fitting
 from wavelet.engine.runner.model import Model
 from wavelet.microbatches.split import Split
-from wavelet.waves.memory.edges import BlockEdges
-from wavelet.waves.memory.gates import NewPath, Passage
-from wavelet.waves.memory.interlock import Chain, Interlock
 from wavelet.waves.progress_events import Event, Watcher, timed
-from wavelet.waves.turns import Turns
 
 _MEASURED_SHARE = 0.5
 """The share of the room that a measurement's activations may take, which leaves the rest for its temporaries."""

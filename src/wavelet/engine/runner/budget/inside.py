@@ -21,6 +21,9 @@ from torch import nn
 from wavelet.batch.cost import elements_of
 from wavelet.batch.rows import Rows
 from wavelet.batch.shapes import shapes_in
+from wavelet.budget.costs import SMALL_BYTES
+from wavelet.budget.footprint import Footprint, elements, peak_of, single_block
+from wavelet.budget.recorders import BlockBytes, BlockSeconds
 from wavelet.devices import Device
 from wavelet.engine.runner.budget.comparison import FewSamples, LossComparison
 from wavelet.engine.runner.budget.fitting import Fitting
@@ -35,9 +38,6 @@ from wavelet.microbatches.rehearsal import RehearsalClock
 from wavelet.microbatches.split import SplitRequest
 from wavelet.tape.switches import Switches
 from wavelet.waves.executor import Executor
-from wavelet.waves.memory.costs import SMALL_BYTES
-from wavelet.waves.memory.footprint import Footprint, elements, peak_of, single_block
-from wavelet.waves.memory.recorders import BlockBytes, BlockSeconds
 
 _OUTPUTS_DO_NOT_FIT = "its outputs do not fit"
 _ROOM_FOR_CHECK = 3

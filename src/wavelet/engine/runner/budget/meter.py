@@ -19,8 +19,14 @@ from wavelet._utils._torch.autograd import ActivationDropped
 from wavelet._utils._torch.compiler import eager
 from wavelet._utils._torch.wrappers import abandon_forward
 from wavelet._utils.phases import Phase
+from wavelet._utils.waiting import Turns
 from wavelet.batch.padding import with_padding
 from wavelet.batch.shapes import shapes_in
+from wavelet.budget.blocks import CallRecorder, find_blocks, order_blocks
+from wavelet.budget.edges import BlockEdges
+from wavelet.budget.footprint import Footprint, elements, single_block
+from wavelet.budget.heap import record_heap
+from wavelet.budget.recorders import NODE_BYTES, BlockBytes, BytesRecorder, SecondsRecorder
 from wavelet.devices import Device, bytes_of, move, tensors_in
 from wavelet.devices.available_memory import is_allocation_failure
 from wavelet.devices.shards import local
@@ -40,13 +46,7 @@ from wavelet.tape.savings import Savings
 from wavelet.tape.switches import Switches
 from wavelet.waves.backward import Accumulation, Backward
 from wavelet.waves.executor import use_threads, without_autocast
-from wavelet.waves.memory.blocks import CallRecorder, find_blocks, order_blocks
-from wavelet.waves.memory.edges import BlockEdges
-from wavelet.waves.memory.footprint import Footprint, elements, single_block
-from wavelet.waves.memory.heap import record_heap
-from wavelet.waves.memory.recorders import NODE_BYTES, BlockBytes, BytesRecorder, SecondsRecorder
 from wavelet.waves.progress_events import Watcher
-from wavelet.waves.turns import Turns
 
 _RETIMING_FACTOR = 3
 """A microbatch this many times larger is timed again, since a small microbatch's time is mostly overhead."""

@@ -12,6 +12,11 @@ from typing import NamedTuple
 
 import torch
 
+from wavelet.budget.costs import chain_of
+from wavelet.budget.footprint import peak_of
+from wavelet.budget.interlock import Interlock, least_budget
+from wavelet.budget.profile import Profile
+from wavelet.budget.search import best_interlock, interlock_between
 from wavelet.engine.runner.budget.fitting import Fitting
 from wavelet.engine.runner.budget.gating import GatedBatch, Gating
 from wavelet.engine.runner.budget.inside import WholeBatchPlan
@@ -23,11 +28,6 @@ from wavelet.engine.runner.model import Model
 from wavelet.engine.runner.scheduler import Scheduler
 from wavelet.microbatches.split import Split
 from wavelet.waves import schedules
-from wavelet.waves.memory.costs import chain_of
-from wavelet.waves.memory.footprint import peak_of
-from wavelet.waves.memory.interlock import Interlock, least_budget
-from wavelet.waves.memory.profile import Profile
-from wavelet.waves.memory.search import best_interlock, interlock_between
 from wavelet.waves.schedules import Schedule
 
 _LEAST_FOR_OVERLAP = 1.25

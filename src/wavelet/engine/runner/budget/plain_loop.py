@@ -12,6 +12,9 @@ from typing import NamedTuple
 import torch
 
 from wavelet.batch.rows import Rows
+from wavelet.budget.costs import chain_of
+from wavelet.budget.footprint import Footprint
+from wavelet.budget.interlock import Interlock
 from wavelet.devices import bytes_of
 from wavelet.engine.runner.budget.cutting import fitting_for
 from wavelet.engine.runner.budget.fitting import Fitting
@@ -22,9 +25,6 @@ from wavelet.engine.runner.budget.room import BatchMemory
 from wavelet.engine.runner.choice import BatchChoice
 from wavelet.engine.runner.context import BatchContext
 from wavelet.microbatches.split import Split
-from wavelet.waves.memory.costs import chain_of
-from wavelet.waves.memory.footprint import Footprint
-from wavelet.waves.memory.interlock import Interlock
 
 FITS = "the whole batch fits in the budget"
 AMPLE = 2

@@ -24,6 +24,9 @@ from torch.optim import Optimizer
 
 from wavelet._utils._torch import processor
 from wavelet.batch.padding import sample_lengths
+from wavelet.budget.footprint import Footprint, elements
+from wavelet.budget.gates import NewPath
+from wavelet.budget.plan import BudgetError
 from wavelet.devices.device import Device, RandomState
 from wavelet.engine.runner.budget.comparison import FewSamples
 from wavelet.engine.runner.budget.cutting import cut_to_fit, fitting_for, rows_or_one
@@ -51,9 +54,6 @@ from wavelet.microbatches.rehearsal import CallsOtherDdp
 from wavelet.microbatches.split import Split, SplitRequest
 from wavelet.model.snapshot import Snapshot
 from wavelet.tape.switches import Switches
-from wavelet.waves.memory.footprint import Footprint, elements
-from wavelet.waves.memory.gates import NewPath
-from wavelet.waves.memory.plan import BudgetError
 
 _BYTES_PER_SAVED_BYTE = 2
 """A sample's memory in the check as a multiple of its activations, which allows for the backward's temporaries."""

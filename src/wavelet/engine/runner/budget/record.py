@@ -7,6 +7,12 @@ from functools import reduce
 import torch
 
 from wavelet.batch.shapes import shapes_in
+from wavelet.budget.costs import one_wave_bytes, predict
+from wavelet.budget.footprint import elements
+from wavelet.budget.interlock import Interlock
+from wavelet.budget.plan import Plan
+from wavelet.budget.profile import Profile, Timing, model_print
+from wavelet.budget.recorders import BlockBytes
 from wavelet.devices import num_samples
 from wavelet.devices.available_memory import resident_bytes
 from wavelet.devices.batches import parts_of
@@ -15,12 +21,6 @@ from wavelet.engine.runner.budget.resting import Resting
 from wavelet.engine.runner.budget.room import BatchMemory, Room
 from wavelet.engine.runner.model import Model
 from wavelet.microbatches.split import Split
-from wavelet.waves.memory.costs import one_wave_bytes, predict
-from wavelet.waves.memory.footprint import elements
-from wavelet.waves.memory.interlock import Interlock
-from wavelet.waves.memory.plan import Plan
-from wavelet.waves.memory.profile import Profile, Timing, model_print
-from wavelet.waves.memory.recorders import BlockBytes
 
 _ALLOWANCE = 128 * 2**20
 """The bytes reserved for kernels that are yet to be loaded, and for the buffers of BLAS and of the profiler."""

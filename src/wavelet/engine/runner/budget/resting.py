@@ -6,11 +6,11 @@ import torch
 from torch.optim import Optimizer
 
 from wavelet.devices import Device, bytes_of, tensors_in
-from wavelet.engine.optimizers import members
-from wavelet.engine.optimizers.optimizer_step import is_fused
 from wavelet.engine.runner.context import BatchContext
 from wavelet.engine.runner.model import Model
 from wavelet.exchange import Exchange
+from wavelet.optimizers import members
+from wavelet.optimizers.optimizer_step import is_fused
 
 _BUFFER_COPIES = 4
 """The buffers themselves, and their copies for a batch that is planned again, a measurement and a recomputation."""

@@ -8,14 +8,14 @@ import math
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from wavelet.budget.budget import Budget
+from wavelet.budget.costs import SMALL_BYTES, one_wave_bytes
+from wavelet.budget.plan import Plan, at_least
+from wavelet.budget.profile import Profile
 from wavelet.devices import bytes_of, tensors_in
 from wavelet.engine.runner.budget.resting import Resting
 from wavelet.engine.runner.context import BatchContext
 from wavelet.engine.runner.model import Model
-from wavelet.waves.memory.budget import Budget
-from wavelet.waves.memory.costs import SMALL_BYTES, one_wave_bytes
-from wavelet.waves.memory.plan import Plan, at_least
-from wavelet.waves.memory.profile import Profile
 
 logger = logging.getLogger("wavelet")
 

@@ -16,13 +16,13 @@ from torch import nn
 
 from wavelet.batch.rows import Rows
 from wavelet.batch.shapes import fits, shapes_in
+from wavelet.budget.footprint import Footprint, peak_of, single_block
+from wavelet.budget.recorders import BlockBytes
+from wavelet.budget.sizing import Search
 from wavelet.engine.runner.budget.meter import MeasuredStep, Meter, may_be_due_to_samples
 from wavelet.engine.runner.inside.history import ModuleHistory
 from wavelet.engine.runner.inside.modules import InsideModules
 from wavelet.tape.switches import Switches
-from wavelet.waves.memory.footprint import Footprint, peak_of, single_block
-from wavelet.waves.memory.recorders import BlockBytes
-from wavelet.waves.memory.sizing import Search
 
 _FIRST_SIZE = 2
 """The number of samples in the first measurement. Fewer would not run as microbatches inside the model."""

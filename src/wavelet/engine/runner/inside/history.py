@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from wavelet.batch.cost import Cost
+from wavelet.budget.footprint import Footprint
 from wavelet.engine.runner.inside.checking import CallFinding, SampleBytes
-from wavelet.waves.memory.footprint import Footprint
 
 
 @dataclass

@@ -33,6 +33,7 @@ from wavelet._utils.phases import Phase
 from wavelet._utils.text.warnings import BudgetWarning, warn
 from wavelet.batch.padding import find_sides
 from wavelet.batch.rows import CannotSplit
+from wavelet.budget.footprint import Footprint
 from wavelet.devices import Device
 from wavelet.engine.runner.caches import caches_in
 from wavelet.engine.runner.inside import checking
@@ -47,7 +48,6 @@ from wavelet.microbatches.rehearsal import RehearsalClock
 from wavelet.microbatches.split import SplitRequest
 from wavelet.waves import schedules
 from wavelet.waves.executor import Executor
-from wavelet.waves.memory.footprint import Footprint
 from wavelet.waves.schedules import Schedule
 
 _IMITATED_ROWS = 2

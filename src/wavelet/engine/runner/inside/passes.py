@@ -23,6 +23,7 @@ from torch import Tensor
 
 from wavelet._utils._torch.autograd import next_node_number, node_number
 from wavelet._utils._torch.tensors import version_of
+from wavelet._utils.waiting import Turns
 from wavelet.batch.rows import CannotSplit
 from wavelet.devices import Device
 from wavelet.devices.device import RandomState
@@ -37,7 +38,6 @@ from wavelet.tape.forward import here
 from wavelet.waves.executor import Executor, Forwarded, Work
 from wavelet.waves.progress_events import Watcher
 from wavelet.waves.schedules import Schedule
-from wavelet.waves.turns import Turns
 
 _TOLERANCE_FACTOR = 10
 """A recomputed output may differ by this multiple of the check's tolerance, so that rounding does not fail a batch."""

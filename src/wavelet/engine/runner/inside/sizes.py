@@ -6,8 +6,13 @@ from functools import partial
 import torch
 
 from wavelet._utils.phases import Phase
+from wavelet._utils.waiting import Turns
 from wavelet.batch import cost
 from wavelet.batch.rows import CannotSplit
+from wavelet.budget.footprint import Footprint, single_block
+from wavelet.budget.heap import record_heap
+from wavelet.budget.recorders import NODE_BYTES
+from wavelet.budget.sizing import Search, cut_evenly, num_fitting
 from wavelet.engine.runner.inside.calls import ModuleMicrobatch
 from wavelet.engine.runner.inside.checking import sample_bytes
 from wavelet.engine.runner.inside.passes import Forwards, weighted_sum
@@ -16,11 +21,6 @@ from wavelet.microbatches.split import SplitRequest
 from wavelet.model.graph import Graph
 from wavelet.waves.backward import Accumulation, Backward
 from wavelet.waves.executor import without_autocast
-from wavelet.waves.memory.footprint import Footprint, single_block
-from wavelet.waves.memory.heap import record_heap
-from wavelet.waves.memory.recorders import NODE_BYTES
-from wavelet.waves.memory.sizing import Search, cut_evenly, num_fitting
-from wavelet.waves.turns import Turns
 
 
 @dataclass

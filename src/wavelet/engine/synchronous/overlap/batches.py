@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from wavelet._utils.waiting import NoProgressError, Stopped, Turns
 from wavelet.devices import move
 from wavelet.devices.streams import Streams
 from wavelet.engine.runner.choice import BatchChoice
@@ -25,7 +26,6 @@ from wavelet.waves.executor import Forwarded, Work
 from wavelet.waves.overlap.valley import Gates, Valley
 from wavelet.waves.progress_events import Watcher
 from wavelet.waves.schedules import Schedule
-from wavelet.waves.turns import NoProgressError, Stopped, Turns
 
 
 class WaitingBatch(NamedTuple):

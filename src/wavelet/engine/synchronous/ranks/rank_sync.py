@@ -12,17 +12,17 @@ from torch.optim import Optimizer
 from wavelet._utils._torch import self_tests
 from wavelet._utils._torch.ddp_calls import noticing_ddp_calls
 from wavelet._utils._torch.tensors import version_of
+from wavelet._utils.waiting import Turns
 from wavelet.devices.fingerprint import fingerprints
 from wavelet.devices.gradients import Gradients, give_gradients, multiply_, take_gradients
 from wavelet.engine.common.options import Options
-from wavelet.engine.optimizers import Numbers, changed_entries, read_hyper_parameters
 from wavelet.engine.runner.model import Model
 from wavelet.engine.runner.peers import Peers
 from wavelet.exact_waves.counts import WaveCounts
 from wavelet.exchange import Count, Exchange, ExchangeRuntime, Share
 from wavelet.exchange.sync.halves import AllReduceInHalves
 from wavelet.exchange.sync.rows import embeddings_of
-from wavelet.waves.turns import Turns
+from wavelet.optimizers import Numbers, changed_entries, read_hyper_parameters
 
 if TYPE_CHECKING:
     from wavelet.exact_waves.waves import ExactWaves

@@ -13,13 +13,13 @@ from contextlib import contextmanager, nullcontext
 import torch
 
 from wavelet._utils._torch.wrappers import can_gather, kept_gathered, reduce_gathered, reduces_each_backward
+from wavelet.budget.plan import BudgetError
 from wavelet.engine.common.options import Options
 from wavelet.engine.runner.context import BatchContext
 from wavelet.engine.runner.model import Model
 from wavelet.engine.runner.peers import Peers
 from wavelet.exchange.counts import agreed, offer
 from wavelet.exchange.transport.fsdp import sum_over_shards
-from wavelet.waves.memory.plan import BudgetError
 
 
 class Sharding:

@@ -12,12 +12,12 @@ from torch import Tensor
 from wavelet._utils._torch.optimizers import add_step_listener, remove_step_listener
 from wavelet.devices.gradients import has_gradients
 from wavelet.engine.common.step import Step
-from wavelet.engine.optimizers import members, optimizer_step
 from wavelet.engine.runner.shares import GradientRequest
 from wavelet.engine.synchronous.core import EngineCore
 from wavelet.engine.synchronous.overlap.many import ManyBatches
 from wavelet.engine.synchronous.update.lost_gradients import LostGradients
 from wavelet.exchange import Share
+from wavelet.optimizers import members, optimizer_step
 
 
 class BackwardCalls:

@@ -7,9 +7,9 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from wavelet.devices.gradients import take_gradients
-from wavelet.engine.optimizers.optimizer_step import clip
 from wavelet.engine.runner.model import Model
 from wavelet.engine.runner.shares import Shares
+from wavelet.optimizers.optimizer_step import clip
 
 
 class Closure:

@@ -13,13 +13,13 @@ from wavelet.devices.gradients import add_, has_gradients, take_gradients
 from wavelet.engine.common.runtime import Scheduling
 from wavelet.engine.common.step import Step
 from wavelet.engine.common.validation import check_all_optimized, needs_closure
-from wavelet.engine.optimizers import members
 from wavelet.engine.runner.shares import GradientRequest, Shares
 from wavelet.engine.synchronous.core import EngineCore
 from wavelet.engine.synchronous.overlap.many import ManyBatches
 from wavelet.engine.synchronous.update.accumulated import Accumulated, BatchWeight, times
 from wavelet.engine.synchronous.update.closure import Closure
 from wavelet.exchange import ExchangeError
+from wavelet.optimizers import members
 
 
 class StepCalls:

@@ -14,11 +14,11 @@ from wavelet.devices import local
 from wavelet.devices.gradients import all_finite, divide_
 from wavelet.devices.zeros import drop_spare_gradient, recycle_gradient
 from wavelet.engine.common.options import Options
-from wavelet.engine.optimizers import LossScale, optimizer_step
-from wavelet.engine.optimizers.table_rows import LARGE_TABLE
 from wavelet.engine.runner.model import Model
 from wavelet.engine.synchronous.update import used_rows
 from wavelet.exchange import Exchange
+from wavelet.optimizers import LossScale, optimizer_step
+from wavelet.optimizers.table_rows import LARGE_TABLE
 
 if TYPE_CHECKING:
     from wavelet.engine.synchronous.ranks.rank_sync import RankSync

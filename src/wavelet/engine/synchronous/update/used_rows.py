@@ -18,9 +18,9 @@ from torch.optim import Optimizer
 from wavelet._utils._torch.optimizers import has_observed_step
 from wavelet._utils._torch.tensors import is_plain_memory, storage_id
 from wavelet.devices.zeros import resizable_zeros_like
-from wavelet.engine.optimizers import members
-from wavelet.engine.optimizers.optimizer_step import FUSED, MOMENTS, is_fused
-from wavelet.engine.optimizers.table_rows import few_used_rows, write_step
+from wavelet.optimizers import members
+from wavelet.optimizers.optimizer_step import FUSED, MOMENTS, is_fused
+from wavelet.optimizers.table_rows import few_used_rows, write_step
 
 
 class UsedRowsOfTable(NamedTuple):
