@@ -238,9 +238,9 @@ def test_no_two_classes_share_a_name(trees):
 @pytest.mark.parametrize(
     ("part", "allowed"),
     [
-        ("transport", {"errors", "groups", "exchange"}),
+        ("transport", {"errors", "groups", "exchange", "runtime"}),
         ("compression", {"buckets"}),
-        ("algorithms", {"choice", "groups", "exchange", "compression"}),
+        ("algorithms", {"choice", "groups", "exchange", "runtime", "compression"}),
     ],
 )
 def test_transport_compression_and_algorithms_are_separate(trees, part, allowed):

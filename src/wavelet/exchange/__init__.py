@@ -8,10 +8,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from wavelet._utils.lazy import export_lazily
+from wavelet.devices.gradients import Gradients
 from wavelet.exchange.choice import Choice
 from wavelet.exchange.errors import ExchangeError
-from wavelet.exchange.exchange import Alone, Count, Exchange, ExchangeRuntime, Gradients, Share
+from wavelet.exchange.exchange import Alone, Count, Exchange
 from wavelet.exchange.factory import check_exchange, connect
+from wavelet.exchange.runtime import ExchangeRuntime, Share
 
 if TYPE_CHECKING:
     from wavelet.exchange.algorithms.all_reduce import AllReduce

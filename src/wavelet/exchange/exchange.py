@@ -1,123 +1,19 @@
-"""Defines the interfaces between a runtime and the code that synchronizes its ranks.
+"""The interface through which an engine or the launcher synchronizes its ranks.
 
-The runtime calls an `Exchange` at each stage of an update, and the exchange calls back through `ExchangeRuntime`.
-`Alone` is the exchange of a rank that does not synchronize.
+They call an `Exchange` at each stage of an update, and give it an `ExchangeRuntime` with the weights. `Alone` is the
+exchange of a rank that does not synchronize.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
-from torch import Tensor, nn
+from wavelet.devices.gradients import Gradients
+from wavelet.exchange.runtime import ExchangeRuntime, Share
 
-Gradients = list[Tensor | None]
-
-
-class Share(NamedTuple):
-    """The weight of a gradient in the mean of an update.
-
-    Args:
-        size: The weight as a multiple of ``unit``, so that equally weighted parts have 1 each.
-        unit: The weight of the round's first batch or microbatch: its number of samples, or the ``"weight"`` that the
-            loss function returned.
-    """
-
-    size: float = 1.0
-    unit: float = 1.0
-
-
-class ExchangeRuntime(ABC):
-    """What an exchange may ask of its runtime, which belongs to an engine or to the launcher.
-
-    A wave is identified by its index, and a parameter by its index in the user's ``model.parameters()``. A *round* is
-    the set of batches or microbatches whose gradients are summed for one update.
-
-    Attributes:
-        weights: The parameters of each wave.
-        buffers: The model's buffers as the last forward left them. An exchange may write to them between forwards.
-        num_trajectories: The number of independent sets of weights. Wave k updates set k modulo this number.
-        num_parts: How many gradients a rank contributes to an update, unless it has run out of data.
-        predicting: The waves whose updates only predict weights, and are discarded.
-        updates_per_wave: Whether an update uses only the gradients of its own wave, instead of a whole round's.
-        offers_counts: Whether the ranks compare their `loss_counts` in each exchange.
-    """
-
-    weights: list[list[nn.Parameter]]
-    buffers: list[Tensor | None]
-    num_trajectories: int
-    num_parts: int
-    predicting: Collection[int] = ()
-    updates_per_wave: bool = False
-    offers_counts: bool = False
-
-    @abstractmethod
-    def newest_wave(self) -> int:
-        """Return the wave that has the newest weights."""
-
-    @abstractmethod
-    def round_share(self, wave: int, number: int) -> Share | None:
-        """Return how much the round counts in the mean, during the backward of its last batch, ``number``.
-
-        None means that no gradient may be sent yet, for example because earlier gradients are still being summed.
-        """
-
-    @abstractmethod
-    def take_gradients(self, wave: int, indexes: Sequence[int]) -> Gradients:
-        """Hand over the round's summed gradients of these parameters, which the last backward has completed."""
-
-    @abstractmethod
-    def release_sum(self, wave: int) -> None:
-        """Note that the predicting ``wave`` has finished reading the round's sum, so that others may add to it."""
-
-    @abstractmethod
-    def unscale_gradients(self, gradients: list[Tensor], wave: int) -> None:
-        """Divide the gradients by the loss scale of ``wave``, in place."""
-
-    @abstractmethod
-    def inverse_loss_scale(self, wave: int) -> float:
-        """Return the factor by which `unscale_gradients` multiplies."""
-
-    @abstractmethod
-    def wave_stream(self, wave: int) -> AbstractContextManager[Any]:
-        """Return a context in which the current thread launches device work on the stream of ``wave``."""
-
-    @abstractmethod
-    def wait_until(self, number: int, ready: Callable[[], bool]) -> None:
-        """Block until ``ready()`` is true, or raise if a failure means that batch ``number`` cannot finish."""
-
-    @abstractmethod
-    def notify_waiters(self) -> None:
-        """Make every `wait_until` check its condition again. Any thread may call this."""
-
-    def add_gradient_listener(self, wave: int, listener: Callable[[int], None]) -> None:
-        """Call ``listener(index)`` whenever a backward of ``wave`` has accumulated that parameter's gradient.
-
-        The default implementation registers a hook on each parameter.
-        """
-
-        def accumulated(index: int, parameter: Tensor) -> None:
-            if parameter.grad is not None:
-                listener(index)
-
-        for index, parameter in enumerate(self.weights[wave]):
-            if parameter.is_floating_point() or parameter.is_complex():
-                trains = parameter.requires_grad
-                parameter.requires_grad_(True)  # A frozen parameter accepts no hook.
-                parameter.register_post_accumulate_grad_hook(partial(accumulated, index))
-                parameter.requires_grad_(trains)
-
-    def loss_counts(self) -> Mapping[str, float]:
-        """Return the counts, such as tokens, that this rank's loss may be a mean over.
-
-        A count that all ranks offer replaces their shares; see `wavelet.exchange.counts`.
-        """
-        return {}
-
-    def embedding_indexes(self) -> Sequence[int]:
-        """Return the parameters whose gradients have few nonzero rows, and can be sent row by row."""
-        return ()
+Groups = Iterable[Mapping[str, Any]]
+"""The hyperparameters of each of an optimizer's parameter groups."""
 
 
 class Count(ABC):
@@ -170,14 +66,14 @@ class Exchange:
         """Connect this exchange to its runtime. The runtime calls this method once, before training starts."""
         self._runtime = runtime
 
-    def watch(self, describe: Callable[[], dict[str, Any]], on_failure: Callable[[BaseException], None]) -> None:
-        """Start sending heartbeats to the other ranks, and watching for their failures.
+    def watch(self) -> None:
+        """Start sending heartbeats to the other ranks, and report their failures to the runtime's ``turns``."""
 
-        Args:
-            describe: A function that returns this rank's status: ``batches``, the number of batches submitted so far,
-                and ``doing``, a description of its activity.
-            on_failure: A function that is called, from any thread, when another rank has failed.
-        """
+    def max_gradient_norm(self, groups: Groups, default: float | None) -> float | None:
+        """Return the norm to which a gradient is clipped: what `max_step_norm` allows, or else ``default``."""
+        if self.max_step_norm is None:
+            return default
+        return self.max_step_norm / rate if (rate := largest_rate(groups)) > 0 else None
 
     def of_first(self, value: Any) -> Any:
         """Return rank 0's ``value`` on every rank."""
@@ -232,7 +128,7 @@ class Exchange:
             total: This rank's summed gradients, except those that were already sent. The exchange may modify them.
             share: The weight of this rank's gradients in the mean.
         """
-        self._runtime.unscale_gradients([gradient for gradient in total if gradient is not None], wave)
+        self._runtime.unscale_gradients(total, wave)
         return total, share.size
 
     def numbers(self, wave: int) -> list[float] | None:
@@ -293,3 +189,8 @@ class Own(Count):
     @property
     def total(self) -> int:
         return self._count
+
+
+def largest_rate(groups: Groups) -> float:
+    """Return the largest learning rate, or 0 for an optimizer that has none."""
+    return max((float(group.get("lr") or 0.0) for group in groups), default=0.0)

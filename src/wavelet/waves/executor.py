@@ -155,7 +155,8 @@ class Executor:
                 use_threads(threads if obstacle else action.threads)
             if action.kind == "forward":
                 with _range(action):
-                    forwarded[index] = _forward(work, index, turns, None if obstacle else hazards)
+                    guard = None if obstacle else hazards
+                    forwarded[index] = _watched(work.forward(index, turns, guard or nullcontext()), guard)
                 obstacle = obstacle or forwarded[index].obstacle
                 if index in backwards:
                     tasks["backward", index], tasks["weights", index] = self._tasks(
@@ -255,11 +256,9 @@ def without_autocast(device: torch.device) -> AbstractContextManager[Any]:
     return torch.autocast(device.type, enabled=False) if is_on else nullcontext()
 
 
-def _forward(work: Work, index: int, turns: Turns, hazards: Hazards | None) -> Forwarded:
-    if hazards is None:
-        return work.forward(index, turns, nullcontext())
-    forwarded = work.forward(index, turns, hazards)
-    if forwarded.graph is None or forwarded.obstacle:
+def _watched(forwarded: Forwarded, hazards: Hazards | None) -> Forwarded:
+    """Protect what a forward has saved from the later forwards that run beside its backward."""
+    if hazards is None or forwarded.graph is None or forwarded.obstacle:
         return forwarded
     return forwarded._replace(obstacle=hazards.add(saved_by_nodes(forwarded.graph, 0)))
 

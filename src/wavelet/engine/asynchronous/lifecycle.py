@@ -56,7 +56,7 @@ class Lifecycle:
         self._forgotten = weakref.finalize(
             self, _forget, machinery.waves, machinery.device, machinery.exchange, self.user_state.leave
         )
-        machinery.exchange.watch(machinery.waves.describe, self._turns.fail)
+        machinery.exchange.watch()
 
     @contextmanager
     def call(self) -> Iterator[None]:

@@ -3,6 +3,7 @@
 import math
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import Any, NamedTuple
 
 from torch import Tensor
@@ -17,7 +18,7 @@ from wavelet.engine.asynchronous.sharded import sharded_tensors
 from wavelet.engine.asynchronous.tensors import WaveTensors
 from wavelet.engine.asynchronous.user_state import UserState
 from wavelet.engine.asynchronous.validation import check_sparse_gradients
-from wavelet.engine.asynchronous.wave import WaveGroup
+from wavelet.engine.asynchronous.wave import WaveGroup, report_gradient
 from wavelet.engine.common.meeting import meet_ranks
 from wavelet.engine.common.options import Options
 from wavelet.exchange import Exchange, ExchangeRuntime, Share
@@ -122,14 +123,17 @@ class WaveSync(ExchangeRuntime):
         bounded: bool,
         has_runners: bool,
     ) -> None:
+        super().__init__([list(wave) for wave in rule.weights], buffers, embeddings, waves.turns)
         self._waves, self._rule, self._device = waves, rule, device
-        self._embeddings, self._bounded, self._has_runners = embeddings, bounded, has_runners
+        self._bounded, self._has_runners = bounded, has_runners
         # The last prediction that read the round's sum: its task's number, and its position on the device's stream.
         self._last_read: tuple[float, object] = (-math.inf, None)
-        self.weights, self.buffers = [list(wave) for wave in rule.weights], buffers
         self.num_trajectories = len(rule.optimizers)
         self.num_parts = rule.num_contributed(rule.round_size - 1)
         self.predicting, self.updates_per_wave = rule.predicting, not rule.whole_rounds
+
+    def describe(self) -> dict[str, Any]:
+        return self._waves.describe()
 
     def newest_wave(self) -> int:
         return self._rule.newest
@@ -152,9 +156,6 @@ class WaveSync(ExchangeRuntime):
         task = self._waves[wave].task
         self._last_read = (math.inf if task is None else task.number, self._device.order(wave))
 
-    def unscale_gradients(self, gradients: list[Tensor], wave: int) -> None:
-        self._rule.unscale_(gradients, wave)
-
     def inverse_loss_scale(self, wave: int) -> float:
         return self._rule.inverse_scale(wave)
 
@@ -164,14 +165,13 @@ class WaveSync(ExchangeRuntime):
     def wait_until(self, number: int, ready: Callable[[], bool]) -> None:
         self._waves.turns.wait_in_wave(lambda: number, ready)
 
-    def notify_waiters(self) -> None:
-        self._waves.turns.changed()
-
-    def embedding_indexes(self) -> Sequence[int]:
-        return self._embeddings
-
     def add_gradient_listener(self, wave: int, listener: Callable[[int], None]) -> None:
         if self._has_runners:
             self._waves[wave].listener = listener
-        else:
-            super().add_gradient_listener(wave, listener)
+            return
+        for index, parameter in enumerate(self.weights[wave]):
+            if parameter.is_floating_point() or parameter.is_complex():
+                trains = parameter.requires_grad
+                parameter.requires_grad_(True)  # A frozen parameter accepts no hook.
+                parameter.register_post_accumulate_grad_hook(partial(report_gradient, listener, index))
+                parameter.requires_grad_(trains)

@@ -9,10 +9,9 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from wavelet.devices.gradients import copy_all, has_gradients
+from wavelet.devices.gradients import Gradients, copy_all, has_gradients
 from wavelet.devices.shards import local
 from wavelet.engine.asynchronous.tensors import Lend, WaveTensors
-from wavelet.exchange.exchange import Gradients
 from wavelet.exchange.groups import private_group
 from wavelet.exchange.transport.fsdp import reshard
 

@@ -27,6 +27,12 @@ def wave_name(index: int) -> str:
     return ("tick-wave", "tock-wave")[index] if index < 2 else f"wave {index}"
 
 
+def report_gradient(listener: Callable[[int], None], index: int, parameter: Tensor) -> None:
+    """Tell an exchange's listener that a backward has accumulated the gradient of parameter ``index``."""
+    if parameter.grad is not None:
+        listener(index)
+
+
 @dataclass
 class WaveTask:
     """The work that is left for a wave after the forward of one part of a batch: the backward and any update.
@@ -206,15 +212,12 @@ class Wave:
     @contextmanager
     def _reporting_gradients(self) -> Iterator[None]:
         """Hook the parameters for one backward. Permanent hooks would keep the runner from using any feature."""
-
-        def report(index: int, parameter: Tensor) -> None:
-            if self.listener is not None and parameter.grad is not None:
-                self.listener(index)
-
+        assert self.listener is not None
         with ExitStack() as hooks:
             for index, parameter in enumerate(self.tensors.parameters):
                 if parameter.requires_grad:
-                    hooks.enter_context(parameter.register_post_accumulate_grad_hook(partial(report, index)))
+                    report = partial(report_gradient, self.listener, index)
+                    hooks.enter_context(parameter.register_post_accumulate_grad_hook(report))
             yield
 
     def _finish(self, task: WaveTask) -> None:

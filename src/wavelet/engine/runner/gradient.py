@@ -6,8 +6,8 @@
 3. Under DDP all microbatches but the last run under ``no_sync()``, as in gradient accumulation.
 """
 
-from collections.abc import Iterable, Mapping
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from types import TracebackType
 from typing import Any
 
@@ -93,7 +93,10 @@ class BatchGradient(Work):
         if self._overlaps or not split.is_whole:
             clear_cached_weights()  # the forwards would share their nodes
         partial = self._earlier.take_partial() if split.is_forced else {}
-        loss, weight, outputs, watcher = self._run_loss(index, turns, guard, syncs=is_last)
+        # A loss may change its batch, which a budget may measure again.
+        batch = microbatch.batch if self._options.memory_limit is None else move(microbatch.batch, None, copy=True)
+        with self._around_loss(index, turns, syncs=is_last) as watcher, guard:
+            loss, weight, outputs = run_loss(self._model, self._options, batch)
         outputs = outputs if split.is_whole else without_caches(outputs)
         factor = self.shares.add(Result(microbatch, loss.detach(), self._reported(loss, weight), outputs), weight)
         # The check refuses a backward inside the loss, but any other forward may have run one.
@@ -136,19 +139,15 @@ class BatchGradient(Work):
         """Drop the gradients that `complete` has not merged yet."""
         self._earlier.put_back()
 
-    def _run_loss(
-        self, index: int, turns: Turns, guard: AbstractContextManager[Any], *, syncs: bool
-    ) -> tuple[Tensor, float | None, Mapping[str, Any], Watcher]:
+    @contextmanager
+    def _around_loss(self, index: int, turns: Turns, *, syncs: bool) -> Iterator[Watcher]:
         choice = self._choice
-        batch = self._split.microbatches[index].batch
-        if self._options.memory_limit is not None:  # a loss may change its batch, which a budget may measure again
-            batch = move(batch, None, copy=True)
         with ExitStack() as stack:
             for wrapper in () if syncs else self._model.wrappers:
                 stack.enter_context(wrapper.no_sync())
             watcher = stack.enter_context(choice.watch(index, turns))
-            with nullcontext() if choice.inside is None else choice.inside.forward(), self._peers.forward(), guard:
-                return *run_loss(self._model, self._options, batch), watcher
+            with nullcontext() if choice.inside is None else choice.inside.forward(), self._peers.forward():
+                yield watcher
 
     def _reported(self, loss: Tensor, weight: float | None) -> float | None:
         """Return the weight that a forward reports: its ``"weight"``, or else its number of cross-entropy targets."""

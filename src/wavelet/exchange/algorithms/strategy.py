@@ -8,9 +8,9 @@ import torch
 from torch import Tensor
 
 from wavelet._utils._torch import foreach
+from wavelet.devices.gradients import Gradients
 from wavelet.exchange.choice import Choice, Training, check_each, check_number, check_whole
 from wavelet.exchange.compression.codecs import codec_of
-from wavelet.exchange.exchange import Gradients
 
 
 @dataclass(eq=False)

@@ -14,9 +14,11 @@ import torch.distributed as dist
 from torch import Tensor
 
 from wavelet._utils._torch import foreach
+from wavelet.devices.gradients import Gradients
 from wavelet.exchange.algorithms.strategy import Strategy, Trajectory
-from wavelet.exchange.exchange import Count, ExchangeRuntime, Gradients
+from wavelet.exchange.exchange import Count
 from wavelet.exchange.groups import group_of
+from wavelet.exchange.runtime import ExchangeRuntime
 from wavelet.exchange.sync.local_updates import LocalUpdates
 from wavelet.exchange.sync.strategy_checks import check_like_weights
 from wavelet.exchange.transport.channel import Channel
@@ -171,14 +173,14 @@ class AsyncMessages(LocalUpdates):
                 "another update, or waves=1."
             )
 
-    def watch(self, describe: Callable[[], dict[str, Any]], on_failure: Callable[[BaseException], None]) -> None:
-        """Also start receiving messages. ``on_failure`` is called too if one cannot be received."""
-        super().watch(describe, on_failure)
+    def watch(self) -> None:
+        """Also start receiving messages. One that cannot be received counts as a failure too."""
+        super().watch()
 
         def on_error(error: BaseException) -> None:
-            on_failure(self._channel.explained(error))
+            self._runtime.turns.fail(self._channel.explained(error))
 
-        self._mailbox.open(self._runtime.notify_waiters, on_error, self._channel.under_way)
+        self._mailbox.open(self._runtime.turns.changed, on_error, self._channel.under_way)
 
     def fail(self, error: BaseException) -> None:
         self._mailbox.end(patience=0.0)

@@ -6,11 +6,11 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from wavelet.devices.gradients import divide_
+from wavelet.devices.gradients import Gradients, divide_
 from wavelet.exchange.algorithms.all_reduce import AllReduce
 from wavelet.exchange.buckets import NUM_BUCKETS_IN_HALVES, BucketLayout, Slot
 from wavelet.exchange.errors import ExchangeError
-from wavelet.exchange.exchange import Gradients, Share
+from wavelet.exchange.runtime import Share
 from wavelet.exchange.sync.ordered import OrderedAllReduce, Reduction
 from wavelet.exchange.transport.channel import Channel
 from wavelet.exchange.transport.halves import HalvedSum

@@ -28,11 +28,13 @@ from torch import Tensor
 from wavelet._utils._torch import foreach
 from wavelet._utils.text.warnings import ExchangeWarning, warn
 from wavelet.devices import num_samples
+from wavelet.devices.gradients import Gradients
 from wavelet.exchange.algorithms.all_reduce import AllReduce
 from wavelet.exchange.algorithms.strategy import Strategy, Trajectory
 from wavelet.exchange.buckets import BUCKET_BYTES, BucketLayout
 from wavelet.exchange.compression.codecs import codec_of
-from wavelet.exchange.exchange import Count, ExchangeRuntime, Gradients, Own, Share
+from wavelet.exchange.exchange import Count, Own
+from wavelet.exchange.runtime import ExchangeRuntime, Share
 from wavelet.exchange.sync.buffers import AveragedBuffers
 from wavelet.exchange.sync.ordered import OrderedAllReduce
 from wavelet.exchange.sync.strategy_checks import checked_merge, checked_peers
@@ -149,7 +151,7 @@ class LocalUpdates(AmongRanks):
         if warm_up is not None:
             return warm_up.finish(wave, total, share)
         self._before_update(wave, self._trajectory(wave))
-        self._runtime.unscale_gradients([gradient for gradient in total if gradient is not None], wave)
+        self._runtime.unscale_gradients(total, wave)
         if type(self._strategy).gradient is Strategy.gradient:  # the strategy leaves gradients alone
             return total, share.size
         self._adjust_gradient(wave, total, share.size or 1.0)

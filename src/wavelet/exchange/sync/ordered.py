@@ -18,13 +18,15 @@ import torch
 from torch import Tensor, nn
 
 from wavelet.devices.fingerprint import fingerprints
+from wavelet.devices.gradients import Gradients
 from wavelet.exchange.algorithms.all_reduce import AllReduce
 from wavelet.exchange.buckets import NUM_BUCKETS, Bucket, BucketLayout, Parcel
 from wavelet.exchange.compression.gradients import Coarse, Compression, Lower
 from wavelet.exchange.compression.power_sgd import PowerSGD
 from wavelet.exchange.counts import agreed, offer
 from wavelet.exchange.errors import ExchangeError
-from wavelet.exchange.exchange import Count, ExchangeRuntime, Gradients, Share
+from wavelet.exchange.exchange import Count
+from wavelet.exchange.runtime import ExchangeRuntime, Share
 from wavelet.exchange.sync.rows import NUM_COLLECTIVES, sum_rows
 from wavelet.exchange.transport.channel import AmongRanks, Channel, Flight
 
@@ -222,7 +224,7 @@ class OrderedAllReduce(AmongRanks):
     def _embeddings(self, pattern: tuple[bool, ...]) -> list[int]:
         """Return the parameters that are sent by rows. Error feedback would fill the other rows too."""
         is_exact = type(self._compression) is Compression
-        return [index for index in self._runtime.embedding_indexes() if is_exact and pattern[index]]
+        return [index for index in self._runtime.embeddings if is_exact and pattern[index]]
 
     def _layout(self, pattern: tuple[bool, ...]) -> BucketLayout:
         if pattern not in self._layouts:
@@ -277,8 +279,8 @@ class OrderedAllReduce(AmongRanks):
         if flight.unit is None:
             flight.unit = share.unit
             told = torch.tensor([share.size * share.unit, share.unit, 1], dtype=torch.float64, device="cpu")
-            if self._runtime.offers_counts:
-                flight.counts = offer(self._runtime.loss_counts())
+            if self._runtime.loss_counts is not None:
+                flight.counts = offer(self._runtime.loss_counts)
                 told = torch.cat([told, flight.counts])
             self._channel.put(flight, wave, 1, told * (share.size > 0))
 

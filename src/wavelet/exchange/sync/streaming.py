@@ -24,8 +24,9 @@ from torch import Tensor
 
 from wavelet.exchange.algorithms.strategy import Strategy, Trajectory
 from wavelet.exchange.buckets import BucketLayout
-from wavelet.exchange.exchange import Count, ExchangeRuntime
+from wavelet.exchange.exchange import Count
 from wavelet.exchange.partial_sync import PartialSyncPlan, PartialSyncSchedule, Times, pieces_of
+from wavelet.exchange.runtime import ExchangeRuntime
 from wavelet.exchange.sync.local_updates import LocalUpdates
 from wavelet.exchange.sync.weights import Averaging
 from wavelet.exchange.transport.channel import Channel

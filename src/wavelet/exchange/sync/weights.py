@@ -14,10 +14,10 @@ import torch
 from torch import Tensor
 
 from wavelet._utils._torch import foreach
+from wavelet.devices.gradients import Gradients
 from wavelet.exchange.buckets import BucketLayout, Parcel, Piece, Pieces
 from wavelet.exchange.compression.codecs import Codec
 from wavelet.exchange.errors import ExchangeError
-from wavelet.exchange.exchange import Gradients
 from wavelet.exchange.transport.channel import Channel, Flight
 
 _MODULUS = 2**20  # sums of squares of numbers below it are exact in 64 bits, for up to 4,096 ranks

@@ -18,7 +18,8 @@ import torch.distributed as dist
 from torch import Tensor
 
 from wavelet.exchange.errors import ExchangeError
-from wavelet.exchange.exchange import Count, Exchange, ExchangeRuntime
+from wavelet.exchange.exchange import Count, Exchange
+from wavelet.exchange.runtime import ExchangeRuntime
 from wavelet.exchange.transport.heartbeat import Heartbeat
 from wavelet.exchange.transport.ranks import Ranks
 
@@ -41,9 +42,10 @@ class Channel:
         """Connect the channel to the runtime that waits for its collectives."""
         self.runtime = runtime
 
-    def watch(self, describe: Callable[[], dict[str, Any]], on_failure: Callable[[BaseException], None]) -> None:
+    def watch(self) -> None:
         """Start sending heartbeats, and watching for other ranks' failures, as `Exchange.watch` describes."""
-        self._heartbeat = Heartbeat(self.ranks.group, self.ranks.of_first(uuid.uuid4().hex), describe, on_failure)
+        name = self.ranks.of_first(uuid.uuid4().hex)
+        self._heartbeat = Heartbeat(self.ranks.group, name, self.runtime.describe, self.runtime.turns.fail)
 
     def open[Kind: Flight](
         self, kind: type[Kind], number: int, size: int, check: Callable[[Flight], None] | None = None
@@ -147,7 +149,7 @@ class Channel:
 
     def _arrived(self, exchange: int, number: int) -> None:
         self.under_way.discard((exchange, number))
-        self.runtime.notify_waiters()
+        self.runtime.turns.changed()
 
 
 _PATIENCE = 2.0  # seconds
@@ -183,8 +185,8 @@ class AmongRanks(Exchange):
         super().attach(runtime)
         self._channel.attach(runtime)
 
-    def watch(self, describe: Callable[[], dict[str, Any]], on_failure: Callable[[BaseException], None]) -> None:
-        self._channel.watch(describe, on_failure)
+    def watch(self) -> None:
+        self._channel.watch()
 
     def of_first(self, value: Any) -> Any:
         return self._channel.ranks.of_first(value)

@@ -1,16 +1,14 @@
-"""Drives an exchange through the steps of a script's optimizer, and answers its calls."""
+"""Drives an exchange through the steps of a script's optimizer."""
 
 import weakref
 from abc import abstractmethod
-from collections.abc import Callable, Hashable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Hashable, Sequence
 from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from wavelet._utils.waiting import Turns
-from wavelet.devices.gradients import Gradients, take_gradients
 from wavelet.exchange import Count, Exchange, ExchangeRuntime, Share
 from wavelet.exchange.sync.rows import embeddings_of
 from wavelet.integrations.updates.counts import UpdateCounts
@@ -52,22 +50,23 @@ class ExchangedSteps(ExchangeRuntime):
         sets: The sets of weights that the exchange sees, one for each wave.
     """
 
-    num_parts = 1
     updates_per_wave = True
 
     def __init__(self, training: ScriptTraining, sets: list[list[nn.Parameter]], num_trajectories: int) -> None:
-        self.training = training
-        self.weights, self.num_trajectories = sets, num_trajectories
-        self.buffers = [buffer.data for buffer in training.model.buffers()]
-        self._exchange, self._turns = training.exchange, Turns(training.timeout)
+        everything = list(training.model.parameters())
+        tables = {id(everything[index]) for index in embeddings_of(training.model)}
+        embeddings = [index for index, weight in enumerate(training.weights) if id(weight) in tables]
+        buffers: list[Tensor | None] = [buffer.data for buffer in training.model.buffers()]
+        super().__init__(sets, buffers, embeddings, Turns(training.timeout))
+        self.training, self.num_trajectories, self._exchange = training, num_trajectories, training.exchange
         self._form = self._form_of(training.weights)
         self._number = 0  # of the batch that the script is computing
         self._has_begun = self._is_announced = False
-        everything = list(training.model.parameters())
-        tables = {id(everything[index]) for index in embeddings_of(training.model)}
-        self._embeddings = [index for index, weight in enumerate(training.weights) if id(weight) in tables]
         self._exchange.attach(self)
-        self._exchange.watch(self._describe, self._turns.fail)
+        self._exchange.watch()
+
+    def describe(self) -> dict[str, Any]:
+        return {"batches": self._number, "doing": f"after {self._number} steps"}
 
     def suits(self, weights: Sequence[nn.Parameter]) -> bool:
         """Whether these steps can go on with the weights that the optimizer has now."""
@@ -84,8 +83,8 @@ class ExchangedSteps(ExchangeRuntime):
     def begin_batch(self) -> None:
         """Prepare for a training forward. Only the first after a step has any effect."""
         if not self._has_begun and self.training.owner() is not None:
-            if self._turns.failure is not None:
-                raise self._turns.failure
+            if self.turns.failure is not None:
+                raise self.turns.failure
             self._has_begun = True
             self._prepare_weights()
             if self._exchange.sends_before_forward:
@@ -169,40 +168,3 @@ class ExchangedSteps(ExchangeRuntime):
     def _end_batch(self) -> None:
         self._number += 1
         self._has_begun = self._is_announced = False
-
-    def _describe(self) -> dict[str, Any]:
-        return {"batches": self._number, "doing": f"after {self._number} steps"}
-
-    # The exchange calls the following methods; `ExchangeRuntime` documents them.
-
-    def round_share(self, wave: int, number: int) -> Share:
-        return Share()
-
-    def take_gradients(self, wave: int, indexes: Sequence[int]) -> Gradients:
-        return take_gradients([self.weights[wave][index] for index in indexes])
-
-    def release_sum(self, wave: int) -> None:
-        """No wave predicts its weights."""
-
-    def unscale_gradients(self, gradients: list[Tensor], wave: int) -> None:
-        """The script's scaler has done that."""
-
-    def inverse_loss_scale(self, wave: int) -> float:
-        return 1.0
-
-    def wave_stream(self, wave: int) -> AbstractContextManager[Any]:
-        return nullcontext()
-
-    def wait_until(self, number: int, ready: Callable[[], bool]) -> None:
-        self._turns.wait(ready, lambda: "this rank waits for the others")
-        if self._turns.failure is not None and not ready():
-            raise self._turns.failure
-
-    def notify_waiters(self) -> None:
-        self._turns.changed()
-
-    def add_gradient_listener(self, wave: int, listener: Callable[[int], None]) -> None:
-        """Nothing is sent during a backward."""
-
-    def embedding_indexes(self) -> Sequence[int]:
-        return self._embeddings

@@ -5,6 +5,7 @@ from torch import nn
 from wavelet._utils._torch.tensors import version_of
 from wavelet.devices.gradients import copy_all, divide_, give_gradients, take_gradients
 from wavelet.exchange import Count, Share
+from wavelet.exchange.exchange import largest_rate
 from wavelet.integrations.updates.exchanging import ExchangedSteps, ScriptTraining
 
 
@@ -23,9 +24,6 @@ class SynchronousSteps(ExchangedSteps):
     def release(self) -> None:
         """The script has had its weights all along."""
 
-    def newest_wave(self) -> int:
-        return 0
-
     def _prepare_weights(self) -> None:
         """Tell the exchange, which may keep copies, of the weights that the script has written since its step."""
         for index in self._written():
@@ -36,7 +34,8 @@ class SynchronousSteps(ExchangedSteps):
         return [index for index, (now, before) in enumerate(versions) if now != before]
 
     def _begin_update(self, trained: list[bool]) -> Count:
-        return self._exchange.begins(0, self._number, 1, [], self._rate(), trained)
+        rate = largest_rate(self.training.optimizer.param_groups)
+        return self._exchange.begins(0, self._number, 1, [], rate, trained)
 
     def _exchange_gradients(self) -> None:
         weights = self.training.weights
@@ -46,8 +45,8 @@ class SynchronousSteps(ExchangedSteps):
         if divisor != 1:
             divide_(gradients, divisor)
         give_gradients(weights, gradients)
-        if self._exchange.max_step_norm is not None and (rate := self._rate()) > 0:
-            nn.utils.clip_grad_norm_(weights, self._exchange.max_step_norm / rate)
+        if (max_norm := self._exchange.max_gradient_norm(self.training.optimizer.param_groups, None)) is not None:
+            nn.utils.clip_grad_norm_(weights, max_norm)
 
     def _settle(self) -> None:
         """What the script has written since its last step stays, as when it has loaded its best checkpoint."""
@@ -55,6 +54,3 @@ class SynchronousSteps(ExchangedSteps):
         copies = [weight.clone() for weight in written]
         self._exchange.settle()
         copy_all(written, copies)
-
-    def _rate(self) -> float:
-        return max(float(group.get("lr") or 0.0) for group in self.training.optimizer.param_groups)

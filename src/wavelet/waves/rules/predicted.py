@@ -11,7 +11,7 @@ from collections.abc import Collection, Sequence
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 from torch.optim import Optimizer
 
 from wavelet.devices.gradients import Gradients, add_, copy_all, take_gradients
@@ -63,15 +63,17 @@ class Predicted(UpdateRule):
     def pending(self) -> list[int]:
         return [self.num_waves - 1] if any(self._num_accumulated) else []
 
-    def unscale_(self, gradients: Sequence[Tensor | None], wave: int) -> None:
-        """Do nothing, since each part's gradients were already unscaled by its own scale."""
-
     def inverse_scale(self, wave: int) -> float:
+        """Each part's gradients were already unscaled by its own scale."""
         return 1.0
+
+    def _unscale(self, gradients: Gradients, wave: int) -> None:
+        if self.loss_scale is not None:
+            self.loss_scale.unscale_(gradients, wave)
 
     def turn(self, wave: int, hyper_parameters: HyperParameters, share: Share, *, updates: bool) -> None:
         gradients = take_gradients(self.weights[wave])
-        super().unscale_(gradients, wave)
+        self._unscale(gradients, wave)
         add_(self._total, gradients)
         self._device.retire([gradient for gradient in gradients if gradient is not None])
         self._share = self.share_with(share)
@@ -80,7 +82,7 @@ class Predicted(UpdateRule):
     def fold(self, wave: int, indexes: Sequence[int]) -> Gradients:
         """Take the round's unscaled gradient sums, including those of ``wave``, for the parameters at ``indexes``."""
         gradients = super().fold(wave, indexes)
-        super().unscale_(gradients, wave)
+        self._unscale(gradients, wave)
         sums = [self._total[index] for index in indexes]
         self._device.retire([total for total in sums if total is not None], turns=self.num_waves)
         add_(sums, gradients)

@@ -12,6 +12,7 @@ from wavelet._utils._torch import foreach
 from wavelet.devices import Device
 from wavelet.devices.gradients import Gradients, add_, all_finite, divide_, give_gradients, multiply_, take_gradients
 from wavelet.exchange import Count, Exchange, Share
+from wavelet.exchange.exchange import largest_rate
 from wavelet.optimizers.hyper_parameters import HyperParameters, Numbers, read_hyper_parameters
 from wavelet.optimizers.loss_scale import LossScale
 from wavelet.optimizers.optimizer_copy import OptimizerCopy
@@ -132,13 +133,8 @@ class UpdateRule(ABC):
                     wave[index].data = wave[index].data.clone()
         self.shared = []
 
-    def unscale_(self, gradients: Sequence[Tensor | None], wave: int) -> None:
-        """Divide gradients of ``wave`` by its loss scale, in place."""
-        if self.loss_scale is not None:
-            self.loss_scale.unscale_(list(gradients), wave)
-
     def inverse_scale(self, wave: int) -> float:
-        """Return the factor by which `unscale_` multiplies."""
+        """Return the factor that undoes the loss scale in the gradients that ``wave`` hands to the exchange."""
         return 1.0 if self.loss_scale is None else self.loss_scale.inverse(wave)
 
     def num_contributed(self, position: int) -> int:
@@ -185,8 +181,8 @@ class UpdateRule(ABC):
             hyper_parameters: This rank's hyperparameters for the update.
             trained: Whether each weight may get a gradient.
         """
-        rate = max(float(group.get("lr", 0.0)) for group in hyper_parameters)
-        return self.exchange.begins(wave, number, count, self._numbers.read(hyper_parameters), rate, trained)
+        numbers = self._numbers.read(hyper_parameters)
+        return self.exchange.begins(wave, number, count, numbers, largest_rate(hyper_parameters), trained)
 
     def turn(self, wave: int, hyper_parameters: HyperParameters, share: Share, *, updates: bool) -> None:
         """Accumulate the gradient of a backward of ``wave``, and update if one is due."""
@@ -317,10 +313,7 @@ class UpdateRule(ABC):
 
     def _largest_norm(self, hyper_parameters: HyperParameters) -> float | None:
         """Return the norm to which the optimizer's gradient is clipped."""
-        if self.exchange.max_step_norm is None:
-            return self.settings.clip_grad_norm
-        rate = max(float(group["lr"]) for group in hyper_parameters)
-        return self.exchange.max_step_norm / rate if rate > 0 else None
+        return self.exchange.max_gradient_norm(hyper_parameters, self.settings.clip_grad_norm)
 
     def _mean(self, total: Gradients, divisor: float) -> Gradients | None:
         if self.loss_scale is not None and not all_finite(total):

@@ -14,12 +14,13 @@ from wavelet._utils._torch.ddp_calls import noticing_ddp_calls
 from wavelet._utils._torch.tensors import version_of
 from wavelet._utils.waiting import Turns
 from wavelet.devices.fingerprint import fingerprints
-from wavelet.devices.gradients import Gradients, give_gradients, multiply_, take_gradients
+from wavelet.devices.gradients import Gradients, give_gradients, take_gradients
 from wavelet.engine.common.options import Options
 from wavelet.engine.runner.model import Model
 from wavelet.engine.runner.peers import Peers
 from wavelet.exact_waves.counts import WaveCounts
 from wavelet.exchange import Count, Exchange, ExchangeRuntime, Share
+from wavelet.exchange.exchange import largest_rate
 from wavelet.exchange.sync.halves import AllReduceInHalves
 from wavelet.exchange.sync.rows import embeddings_of
 from wavelet.optimizers import Numbers, changed_entries, read_hyper_parameters
@@ -37,11 +38,12 @@ class RankSync(ExchangeRuntime):
         waves: What holds the second half of each all-reduce, if that may overlap the next forward.
     """
 
-    num_trajectories = 1
-    offers_counts = True
     waves: ExactWaves | None = None
 
     def __init__(self, exchange: Exchange, model: Model, optimizer: Optimizer, options: Options, waves: int) -> None:
+        weights = [list(model.parameters) for _ in range(waves)]
+        super().__init__(weights, model.buffers.values(), embeddings_of(model.module), Turns(options.timeout))
+        self.num_parts, self.loss_counts = options.settings.accumulate, {}
         self._exchange = exchange
         self._model = model
         self._optimizer = optimizer
@@ -49,7 +51,6 @@ class RankSync(ExchangeRuntime):
         self._bounded = options.memory_limit is not None
         self._parameters = model.parameters
         self._indexes = {id(parameter): index for index, parameter in enumerate(model.parameters)}
-        self._turns = Turns(options.timeout)
         self._numbers = Numbers(read_hyper_parameters(optimizer))
         self._num_groups = len(optimizer.param_groups)
         self._listener: Callable[[int], None] | None = None
@@ -57,17 +58,9 @@ class RankSync(ExchangeRuntime):
         self._inverse_scale = 1.0
         self._share = Share()
         self._num_batches = 0
-        self._counts: dict[str, float] = {}
-        self._embeddings = embeddings_of(model.module)  # the indexes of the parameters that are sent by rows
-
-        # `ExchangeRuntime` documents these.
-        self.buffers = model.buffers.values()
-        self.weights = [list(model.parameters) for _ in range(waves)]
-        self.num_parts = options.settings.accumulate
-
         self.remember_weights()
         exchange.attach(self)
-        exchange.watch(self._describe, self._turns.fail)
+        exchange.watch()
         for wrapper in model.wrappers:
             self.give_way_to(wrapper)
 
@@ -95,13 +88,13 @@ class RankSync(ExchangeRuntime):
         return sum(
             parameter.nbytes
             for index, parameter in enumerate(self._parameters)
-            if parameter.requires_grad and index not in self._embeddings
+            if parameter.requires_grad and index not in self.embeddings
         )
 
     def weigh(self, share: Share, counts: dict[str, float] | None = None) -> None:
         """Set the weight of this rank's gradient, and the counts, such as of tokens, that its loss may divide by."""
         self._share = share
-        self._counts = counts or {}
+        self.loss_counts = counts or {}
 
     def unscale_by(self, inverse_scale: float) -> None:
         """Set the factor by which gradients are multiplied to undo the loss scale."""
@@ -113,8 +106,8 @@ class RankSync(ExchangeRuntime):
 
     def check(self) -> None:
         """Raise the error if another rank has failed."""
-        if self._turns.failure is not None:
-            raise self._turns.failure
+        if self.turns.failure is not None:
+            raise self.turns.failure
 
     def start_waves(self) -> ExactWaves:
         """Create and return ``waves``."""
@@ -136,12 +129,11 @@ class RankSync(ExchangeRuntime):
         if list(map(id, self._model.parameters)) != list(self._indexes):
             raise ValueError("the model's parameters have changed since the ranks connected: make a new engine.")
         groups = read_hyper_parameters(self._optimizer)
-        self._counts = {}
+        self.loss_counts = {}
         if len(groups) != self._num_groups:
             self._numbers = Numbers(groups, self._numbers.room)
             self._num_groups = len(groups)
-        rate = max((float(group.get("lr") or 0.0) for group in groups), default=0.0)
-        numbers = self._numbers.read(groups)
+        numbers, rate = self._numbers.read(groups), largest_rate(groups)
         batch_count = self._exchange.begins(self._wave, self._num_batches, count, numbers, rate, trained)
         if batch_count.must_be_known:
             self._wait_for_total(batch_count)
@@ -243,8 +235,8 @@ class RankSync(ExchangeRuntime):
 
     # The exchange calls the following methods; `ExchangeRuntime` documents them.
 
-    def newest_wave(self) -> int:
-        return self._wave
+    def describe(self) -> dict[str, Any]:
+        return {"batches": self._num_batches, "doing": f"after submitting {self._num_batches} batches"}
 
     def round_share(self, wave: int, number: int) -> Share | None:
         # A budget has no room for the copies that sending during the backward makes beside the activations.
@@ -257,25 +249,8 @@ class RankSync(ExchangeRuntime):
         self._complete(parameters)
         return take_gradients(parameters)
 
-    def release_sum(self, wave: int) -> None:
-        """Do nothing, because this runtime does not predict weights."""
-
-    def unscale_gradients(self, gradients: list[Tensor], wave: int) -> None:
-        if self._inverse_scale != 1:
-            multiply_(list(gradients), self._inverse_scale)
-
     def inverse_loss_scale(self, wave: int) -> float:
         return self._inverse_scale
-
-    def wave_stream(self, wave: int) -> AbstractContextManager[Any]:
-        return nullcontext()
-
-    def wait_until(self, number: int, ready: Callable[[], bool]) -> None:
-        self._turns.wait(ready, self._describe_wait)
-        self.check()
-
-    def notify_waiters(self) -> None:
-        self._turns.changed()
 
     def add_gradient_listener(self, wave: int, listener: Callable[[int], None]) -> None:
         """Register ``listener`` to get a parameter's index when the last backward has accumulated its gradient.
@@ -285,22 +260,10 @@ class RankSync(ExchangeRuntime):
         if wave == self._wave and not self_tests.obstacle(self_tests.SENDING_EARLY):
             self._listener = listener
 
-    def loss_counts(self) -> Mapping[str, float]:
-        return self._counts
-
-    def embedding_indexes(self) -> Sequence[int]:
-        return self._embeddings
-
     def _wait_for_total(self, batch_count: Count) -> int:
         """Wait until it is known how many batches all ranks give to an update, and return that."""
         self.wait_until(self._num_batches, lambda: batch_count.known)
         return batch_count.total
-
-    def _describe(self) -> dict[str, Any]:
-        return {"batches": self._num_batches, "doing": f"after submitting {self._num_batches} batches"}
-
-    def _describe_wait(self) -> str:
-        return "this rank waits for the others"
 
     def _completed(self, parameter: Tensor) -> None:
         """Tell the exchange that a gradient is complete, unless it belongs to a tensor outside the model."""

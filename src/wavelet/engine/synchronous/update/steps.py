@@ -44,12 +44,24 @@ class StepCalls:
         self.accumulated = Accumulated.from_state(state, self._model.parameters)
 
     def step(self, batch: Any) -> Step:
-        """Run one batch, and update if it is the last."""
+        """Add a batch to the update's sum, and make the update if the batch is its last."""
         with self._core.call(runs_forward=True), self._core.copying(batch):
             self._note_step()
             if self._needs_closure:
                 return self._step_with_closure(batch)
-            return self._accumulate(batch)
+            accumulated = self.accumulated
+            updates = accumulated.count + 1 == self._batches_per_update
+            context = self._core.context(batch, accumulates=self._batches_per_update > 1, sends=updates)
+            weight = BatchWeight(self._core, context, accumulated)
+            with self._sum_in_grad() as found:
+                request = weight.gradient_request(self._discard_accumulated, found if updates else ())
+                peers = self._core.peers(context, partial(self._begin_batch, updates=updates), sends=updates)
+                shares = self._core.runner.run(context, request, peers)
+                accumulated.add(weight.value)
+                if not updates:
+                    return self._core.finished(shares, None)
+                found.clear()
+                return self._core.finished(shares, self._update(self._closure_for(batch)))
 
     def step_many(self, batches: Sequence[Any]) -> list[Step]:
         """Run batches that may span several updates. Only batches of the same update overlap."""
@@ -136,27 +148,12 @@ class StepCalls:
             check_all_optimized(self._core.optimizer, self._model.module)
             self._core.note_step()
 
-    def _accumulate(self, batch: Any) -> Step:
-        """Add a batch to the update's sum, and make the update if the batch is its last."""
-        accumulated = self.accumulated
-        updates = accumulated.count + 1 == self._batches_per_update
-        context = self._core.context(batch, accumulates=self._batches_per_update > 1, sends=updates)
-        weight = BatchWeight(self._core, context, accumulated)
-
-        def begin() -> None:
-            if self._ranks is not None:
-                self._core.begin_exchange()
-                if updates:
-                    self.begin_update(accumulated.count + 1)
-
-        with self._sum_in_grad() as found:
-            request = weight.gradient_request(self._discard_accumulated, found if updates else ())
-            shares = self._core.runner.run(context, request, self._core.peers(context, begin, sends=updates))
-            accumulated.add(weight.value)
-            if not updates:
-                return self._core.finished(shares, None)
-            found.clear()
-            return self._core.finished(shares, self._update(self._closure_for(batch)))
+    def _begin_batch(self, *, updates: bool) -> None:
+        """From here on the other ranks wait for this one, since the batch is certain to run."""
+        if self._ranks is not None:
+            self._core.begin_exchange()
+            if updates:
+                self.begin_update(self.accumulated.count + 1)
 
     def _discard_accumulated(self, error: BaseException) -> None:
         if count := self.accumulated.count:

@@ -92,10 +92,9 @@ class Updater:
 
     def max_norm(self, default: float | None) -> float | None:
         """Return the norm to which gradients are clipped: a strategy's limit if it has one, or else ``default``."""
-        if self._exchange.max_step_norm is None:
+        if self._ranks is None:
             return default
-        rate = max(float(group["lr"]) for group in self._optimizer.param_groups)
-        return self._exchange.max_step_norm / rate if rate > 0 else None
+        return self._exchange.max_gradient_norm(self._optimizer.param_groups, default)
 
     def divide(self, divisor: float) -> None:
         """Divide all gradients. A divisor of zero means that no batch had any weight, and leaves them as they are."""
