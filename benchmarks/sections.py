@@ -44,7 +44,8 @@ SECTIONS = {
     "gpu-lora": f"{_GPU} lora-135m lora-1b",
     "gpu-large-lora": "benchmarks/speed/gpu/run.py --first-steps 300 --jobs lora-8b",
     "overhead": "benchmarks/overhead/optimize/run.py DATA",
-    "release": "benchmarks/overhead/release/run.py DATA",
+    "release-steps": "benchmarks/overhead/release/run.py DATA",
+    "release-starts": "benchmarks/overhead/release/run.py DATA --starts 4",
     "reading": "benchmarks/overhead/reading/run.py",
     "public_scripts": "benchmarks/speed/public_scripts/run.py DATA",
     "ways_in-evaluator": f"{_WAYS_IN} evaluator --rounds 45",  # its tiny input is within noise of the plain loop
