@@ -42,6 +42,7 @@ class Layer(nn.Module):
 
     def forward(self, hidden, mask, waves):
         normed = self.norm(hidden) + waves
+        mask = mask if mask.dim() == 4 else mask[:, None]
         if self.attends:
             query = self.query(normed).unflatten(2, (HEADS, -1)).transpose(1, 2)
             key, value = self.pair(normed).unflatten(2, (2, self.groups, -1)).permute(2, 0, 3, 1, 4).unbind(0)
@@ -55,6 +56,7 @@ class Encoder(nn.Module):
         self.before, self.after = draw.choice([(99, 99), (99, 0), (3, 0), (2, 2)])
         self.checkpoints, self.skipped = False, None
         options = draw.choice([1, 2]), draw.choice([0.0, 0.2]), draw.choice(list(EXTRAS))
+        self.is_handwritten = draw.random() < 0.5
         self.table, self.head = nn.Embedding(WORDS, WIDTH), nn.Linear(WIDTH, WORDS)
         self.layers = nn.ModuleList([Layer(*options) for _ in range(3)])
 
@@ -63,6 +65,8 @@ class Encoder(nn.Module):
         distance = positions - positions[:, None]
         mask = attention_mask.bool()[:, None, None] & (distance >= -self.before) & (distance <= self.after)
         waves = (positions[None, :, None] / torch.arange(1, WIDTH + 1, device=input_ids.device)).sin()
+        if self.is_handwritten:  # the blocks add the missing dimensions
+            mask, waves = mask[:, 0], waves[0]
         hidden = self.table(input_ids)
         for number, layer in enumerate(self.layers):
             if number != self.skipped:

@@ -15,6 +15,16 @@ from wavelet.batch import cost
 
 from .pairs import DENSE, PACKED, Pair, Tagger, batch_of, masked_loss, model_of, own_loss
 
+
+def positions_of(hidden):
+    return torch.arange(hidden.size(1), device=hidden.device)[:, None] / 10
+
+
+def with_first_cleared(tensor):
+    tensor[0].zero_()
+    return tensor
+
+
 MIXING = {
     "a running sum": lambda _, hidden: hidden.cumsum(1),
     "a mean of the tokens": lambda _, hidden: hidden - hidden.mean(1, keepdim=True),
@@ -22,7 +32,13 @@ MIXING = {
     "a shift": lambda _, hidden: hidden.roll(1, 1),
     "the length": lambda _, hidden: hidden / hidden.size(1),
     "the batch size": lambda _, hidden: hidden * len(hidden),
-    "the positions": lambda _, hidden: hidden + torch.arange(hidden.size(1), device=hidden.device)[:, None],
+    "the mean position": lambda _, hidden: hidden + positions_of(hidden).mean(),
+    "noise at each position": lambda _, hidden: hidden + torch.rand_like(positions_of(hidden)),
+    "positions that it writes to": lambda _, hidden: hidden + with_first_cleared(positions_of(hidden) + 1),
+    "a factor that it writes to": lambda _, hidden: (
+        hidden + positions_of(hidden) * with_first_cleared(torch.ones(24, device=hidden.device))
+    ),
+    "trained positions": lambda block, hidden: hidden + positions_of(hidden) * block.up.bias,
     "the first tokens": lambda _, hidden: hidden[:, :40],
     "exchanged sizes": lambda _, hidden: hidden.view(hidden.size(1), len(hidden), -1).transpose(0, 1),
     "noise": lambda _, hidden: hidden + torch.rand(24, device=hidden.device),

@@ -36,7 +36,7 @@ def tokens_on_cpu(lead: Tensor, place: Place) -> RealTokens:
     """Return the real tokens of a block's first input. Raises `NoProgramError` if the block must stay on the tape."""
     part = packed_part(lead)
     if part is None or lead.cell.value is not None or part.is_known:  # type: ignore[attr-defined]
-        raise NoProgramError("the block's input is not packed, as that of the first never is")
+        raise NoProgramError("the block is the first, or its input is not packed")
     if place.has_written_out_gelu:
         raise NoProgramError("the tape has a faster GELU")
     return part.tokens
@@ -52,7 +52,7 @@ def run_on_cpu(
     is_recomputation: bool,
 ) -> Sequence[Tensor]:
     """Return a program's lazy outputs. Raises `NoProgramError` before it has had any effect."""
-    packed, lead = packed_of(program, weights), inputs[0]
+    packed, lead = packed_of(program, inputs, weights), inputs[0]
     assert type(lead) is LazyTensor
     grid = lead.shape[0], lead.shape[1]
     layers = [layer.key if layer.weight is None else layer_of(weights[layer.weight]) for layer in packed.layers]
@@ -60,8 +60,9 @@ def run_on_cpu(
         raise NoProgramError(_WAITS)
     if packed.draws and not has_fast_masks(forward):
         raise NoProgramError("the dropout has torch's masks")
-    plans = [_plan(forward, site, inputs, tokens, grid) for site in packed.attentions]
-    rows = [rows_of(inputs[place], tokens, grid, dim) for place, dim in packed.row_inputs]
+    taken = packed.prologue.run(forward.memo, inputs, weights)
+    plans = [_plan(forward, site, taken, tokens, grid) for site in packed.attentions]
+    rows = [rows_of(taken[place], tokens, grid, dim) for place, dim in packed.row_inputs]
 
     kernels = CpuKernels(forward, tokens, grid, plans)
     call = OperatorCall(partial(_replay, program, packed, kernels.replays), (*inputs, *weights), {}, lead.tape)

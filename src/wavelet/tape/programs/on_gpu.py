@@ -117,17 +117,16 @@ class StackPass:
     def _run_packed(
         self, place: Place, tokens: RealTokens, program: Program, inputs: list[Tensor], weights: list[Tensor]
     ) -> Sequence[Tensor]:
-        forward, packed = self._forward, self._packed(program, weights)
+        forward, packed = self._forward, self._packed(program, inputs, weights)
         grid = inputs[0].shape[0], inputs[0].shape[1]
         lazies = [tensor for tensor in inputs if type(tensor) is LazyTensor]
         ordinary = [tensor for tensor in inputs if type(tensor) is not LazyTensor]
-        if len(lazies) > sum(type(inputs[place]) is LazyTensor for place, _ in packed.row_inputs):
-            raise NoProgramError("the attention mask is a lazy tensor")
+        taken = packed.prologue.run(forward.memo, inputs, weights)
         if tokens not in self._buckets:
             self._buckets[tokens] = _bucket_of(tokens)
         bucket = self._buckets[tokens]
-        layouts = packed.layouts(forward.memo, inputs, tokens, grid, len(bucket.sources))
-        rows = [self._rows_of(inputs[place], tokens, grid, dim) for place, dim in packed.row_inputs]
+        layouts = packed.layouts(forward.memo, taken, tokens, grid, len(bucket.sources))
+        rows = [self._rows_of(taken[place], tokens, grid, dim) for place, dim in packed.row_inputs]
         held = self._hold([*weights, *ordinary])
         launch = BlockLaunch(
             packed.body, rows, weights, held, Packing(bucket, layouts, partial(packed.draw, tokens, grid))
@@ -159,9 +158,9 @@ class StackPass:
         results: Sequence[Tensor] = call.result(packed.parts(outputs, tokens, grid))
         return results
 
-    def _packed(self, program: Program, weights: list[Tensor]) -> PackedProgram:
+    def _packed(self, program: Program, inputs: list[Tensor], weights: list[Tensor]) -> PackedProgram:
         """Return the packed program, if its attention may have the packed kernel."""
-        packed = packed_of(program, weights)
+        packed = packed_of(program, inputs, weights)
         for site in packed.attentions:
             if not may_pack_attention(self._forward.switches, site.example.dropout_p):
                 raise NoProgramError("the fast attention or the fast dropout is turned off")

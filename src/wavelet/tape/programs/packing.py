@@ -22,14 +22,15 @@ from wavelet.tape.lazy.tensor import LazyTensor
 from wavelet.tape.lazy.tokens import RealTokens
 from wavelet.tape.programs import proof
 from wavelet.tape.programs.program import Body, Program, Replacing, examples_of
+from wavelet.tape.programs.prologue import NOT_BY_TOKEN, Prologue, shape_of
 from wavelet.tape.programs.refusals import NoProgramError
-from wavelet.tape.programs.rewriting import graph_for_gpu, graph_with_kernels, layer_arguments
+from wavelet.tape.programs.rewriting import RowForm, graph_for_gpu, graph_with_kernels, layer_arguments
 from wavelet.tape.recording.held import TensorMemo
 from wavelet.tape.savings import ATTENTION, Savings
 
 
 class AttentionSite(NamedTuple):
-    """A call of attention. ``mask`` is the place of its mask among the program's inputs, or None."""
+    """A call of attention. ``mask`` is the place of its mask among the inputs of the program's body, or None."""
 
     mask: int | None
     example: Arguments
@@ -63,8 +64,8 @@ class PackedProgram:
     """A program whose tokens are proved to be independent.
 
     Attributes:
-        row_inputs: The places of the inputs that have a row for each token, with the dimension of their positions.
-        output_dims: The dimension of the positions in each output.
+        prologue: Computes the inputs of its body.
+        row_inputs: The places of those that have a row for each token, with the dimension of their positions.
         layers, attentions: Its linear layers and its calls of attention.
         site_nodes: The nodes of its attention and of its dropout, in their order.
         draws: Those of their sites that draw random numbers.
@@ -75,34 +76,38 @@ class PackedProgram:
         NoProgramError: The proof or the self-test fails.
     """
 
-    def __init__(self, program: Program, weights: Sequence[Tensor]) -> None:
+    def __init__(self, program: Program, inputs: Sequence[Tensor], weights: Sequence[Tensor]) -> None:
         lead = example_of(program.inputs[0])
         self._symbols = [expression_of(size) for size in lead.shape[:2]]
         if lead.dim() != 3 or any(isinstance(symbol, int) for symbol in self._symbols):
             raise NoProgramError("the block needs a fixed batch size or length")
         if program.dense.written or not weights:
             raise NoProgramError("the block normalizes over its batch")
-        self.attentions = [_attention_site(program, node, given) for node, given in program.attentions]
+        self.prologue = Prologue(program, self._symbols, lambda shape: self._position_dim(shape) is not None)
+        taken = list(self.prologue.shapes)
+        self.attentions = [_attention_site(program, node, given, taken) for node, given in program.attentions]
         if sum(bool(site.example.dropout_p) for site in self.attentions) > 1:  # a graph draws from one state
             raise NoProgramError("the block has several attentions with dropout")
-        masks = {site.mask for site in self.attentions}
-        dims = [None if place in masks else self._position_dim(node) for place, node in enumerate(program.inputs)]
-        self.row_inputs = [(place, dim) for place, dim in enumerate(dims) if dim is not None]
-        self.output_dims = [self._position_dim(node) for node in program.outputs]
-        self._intermediates = program.intermediates
-        self._are_contiguous = [example_of(node).is_contiguous() for node in program.outputs]
-        inputs = self._small_batch(program, dims, weights[0].device)
-        layers = proof.prove(program, inputs, dims, weights)
-        self.layers = [_layer(program, node, work) for node, work in layers.items()]
         attentions = dict(zip(dict(program.attentions), self.attentions, strict=True))
         self.site_nodes = [node for node in program.graph.nodes if node in attentions or proof.is_active_dropout(node)]
+        self._form = form = self._form_of(program)
+        self.row_inputs = [(taken.index(node), dim) for node, dim in form.inputs.items()]
+        self._intermediates = program.intermediates
+        self._are_contiguous = [example_of(node).is_contiguous() for node in program.outputs]
+        device = weights[0].device
+        with proof.refusing_draws(device):
+            self.prologue.run(TensorMemo(), inputs, weights)
+        known: dict[fx.Node, Any] = dict.fromkeys(self.prologue.nodes)
+        known |= self._small_batch(device) | dict(zip(program.weights, weights, strict=True))
+        layers = proof.prove(program, known, form.inputs, device)
+        self.layers = [_layer(program, node, work) for node, work in layers.items()]
         sites = [attentions.get(node) or _dropout_site(node) for node in self.site_nodes]
         self.draws = [site for site in sites if isinstance(site, DropoutSite) or site.example.dropout_p]
-        self._self_test(program, inputs, weights)
+        self._self_test(program, known, weights)
         if lead.is_cuda:
-            self.body = Body(graph_for_gpu(program, self.row_inputs, self.output_dims, draws=True), ())
+            self.body = Body(graph_for_gpu(program, form, draws=True), ())
         else:
-            self.with_kernels = graph_with_kernels(program, self.row_inputs, self.output_dims, layers).forward
+            self.with_kernels = graph_with_kernels(program, form, layers).forward
 
     def layouts(
         self, memo: TensorMemo, inputs: Sequence[Any], tokens: RealTokens, grid: tuple[int, int], num_rows: int
@@ -131,27 +136,35 @@ class PackedProgram:
                 masks.append(torch.native_dropout(like, site.rate, True)[1].index_select(0, tokens.positions))
         return Noise(masks, position or RandomPosition.of(device))
 
-    def _position_dim(self, node: fx.Node) -> int:
+    def _position_dim(self, shape: Sequence[Any]) -> int | None:
         """Return the dimension of the positions in a tensor that begins with the samples, or is shared by them."""
         num_samples, length = self._symbols
-        first, *others = list(map(expression_of, example_of(node).shape)) or [None]
+        first, *others = shape or [None]
         varying = [size for size in others if not isinstance(size, int)]
-        if first not in (num_samples, 1) or varying != [length]:
-            raise NoProgramError("an input or an output of the block does not have one row for each token")
-        return 1 + others.index(length)
+        return 1 + others.index(length) if first in (num_samples, 1) and varying == [length] else None
 
-    def _small_batch(self, program: Program, dims: Sequence[int | None], device: torch.device) -> list[Tensor]:
-        """Return dense inputs for the proof, which draw nothing from the user's generator."""
-        generator, inputs = torch.Generator().manual_seed(0), []
+    def _form_of(self, program: Program) -> RowForm:
+        masks, prologue = {given.attn_mask for _, given in program.attentions}, self.prologue
+        inputs: Any = {node: self._position_dim(shape) for node, shape in prologue.shapes.items() if node not in masks}
+        output_dims: Any = [self._position_dim(shape_of(node)) for node in program.outputs]
+        are_per_sample = all(shape_of(node)[:1] == self._symbols[:1] for node in program.outputs)
+        if None in (*inputs.values(), *output_dims) or not are_per_sample:
+            raise NoProgramError(NOT_BY_TOKEN)
+        if not prologue.nodes.isdisjoint((*self.site_nodes, *program.outputs)):
+            raise NoProgramError("the block drops, attends to or returns a tensor that follows from no activation")
+        return RowForm(inputs, output_dims, prologue.nodes)
+
+    def _small_batch(self, device: torch.device) -> dict[fx.Node, Tensor]:
+        """Return the body's dense inputs for the proof, which draw nothing from the user's generator."""
+        generator, inputs = torch.Generator().manual_seed(0), {}
         sizes = dict(zip(self._symbols, proof.GRID, strict=True))
         is_real = proof.real_tokens(device).is_real.view(proof.GRID[0], 1, 1, -1)
-        for node, dim in zip(program.inputs, dims, strict=True):
-            example = example_of(node)
-            if dim is None:
-                inputs.append(is_real.expand(-1, 1, proof.GRID[1], -1).contiguous())
+        for node, shape in self.prologue.shapes.items():
+            if node in self._form.inputs:
+                values = torch.rand([sizes.get(size, size) for size in shape], generator=generator, device="cpu")
+                inputs[node] = values.to(device, example_of(node).dtype)
             else:
-                shape = [sizes.get(size, size) for size in map(expression_of, example.shape)]
-                inputs.append(torch.rand(shape, generator=generator, device="cpu").to(device, example.dtype))
+                inputs[node] = is_real.expand(-1, 1, proof.GRID[1], -1).contiguous()
         return inputs
 
     def count_attention(self, savings: Savings, grid: tuple[int, int]) -> None:
@@ -165,7 +178,7 @@ class PackedProgram:
     def parts(self, outputs: Sequence[Tensor], tokens: RealTokens, grid: tuple[int, int]) -> tuple[Packed, ...]:
         """Return the rows that a call has computed as the parts of lazy tensors."""
         parts = []
-        for rows, dim, is_contiguous in zip(outputs, self.output_dims, self._are_contiguous, strict=True):
+        for rows, dim, is_contiguous in zip(outputs, self._form.output_dims, self._are_contiguous, strict=True):
             shape = [grid[0], *rows.shape[1:]]
             shape.insert(dim, grid[1])
             parts.append(Packed(LazyRows(rows), tokens, (0, dim), shape, CONTIGUOUS if is_contiguous else None))
@@ -173,29 +186,29 @@ class PackedProgram:
             parts[number].rows.refusal = "the gradient of a cache that a program has filled was asked for"
         return tuple(parts)
 
-    def _self_test(self, program: Program, inputs: Sequence[Tensor], weights: Sequence[Tensor]) -> None:
+    def _self_test(self, program: Program, known: dict[fx.Node, Any], weights: Sequence[Tensor]) -> None:
         """Compare the rows with the dense graph's results for the proof's batch, without dropout."""
-        tokens = proof.real_tokens(weights[0].device)
+        tokens, inputs = proof.real_tokens(weights[0].device), [known[node] for node in self.prologue.shapes]
         layouts = self.layouts(TensorMemo(), inputs, tokens, proof.GRID, tokens.count)
         rows = [tokens.pack(inputs[place], (0, dim), proof.GRID) for place, dim in self.row_inputs]
-        on_rows = graph_for_gpu(program, self.row_inputs, self.output_dims, draws=False)
+        on_rows = graph_for_gpu(program, self._form, draws=False)
         attentions = dict(program.attentions)
         plain = {node: _attend_plainly if node in attentions else _keep_all for node in self.site_nodes}
         with torch.no_grad():
             found = on_rows(*rows, *tensors_of(layouts), *weights, patterns_of(layouts))
-            wanted = Replacing(program.dense.graph, plain).run(*inputs, *weights)
-        for ours, dense, dim in zip(found, wanted, self.output_dims, strict=True):
+            wanted = Replacing(program.dense.graph, plain).run(initial_env=dict(known))
+        for ours, dense, dim in zip(found, wanted, self._form.output_dims, strict=True):
             try:
                 audit.compare("a program", ours, tokens.pack(dense, (0, dim), proof.GRID), "skip=False")
             except AuditError:
                 raise NoProgramError("the block has other results on packed rows") from None
 
 
-def packed_of(program: Program, weights: Sequence[Tensor]) -> PackedProgram:
+def packed_of(program: Program, inputs: Sequence[Tensor], weights: Sequence[Tensor]) -> PackedProgram:
     """Return a program's packed form, which is proved at its first use. Raises `NoProgramError` if it has none."""
     if program.packed is None:
         try:
-            program.packed = PackedProgram(program, list(map(unowned, weights)))
+            program.packed = PackedProgram(program, inputs, list(map(unowned, weights)))
         except NoProgramError as refusal:
             program.packed = str(refusal)
         except Exception as error:  # the graph has sizes that do not fit another batch
@@ -226,13 +239,14 @@ def patterns_of(layouts: Sequence[Layout]) -> tuple[Pattern, ...]:
     return tuple([layout.pattern for layout in layouts])
 
 
-def _attention_site(program: Program, node: fx.Node, given: Arguments) -> AttentionSite:
+def _attention_site(program: Program, node: fx.Node, given: Arguments, inputs: Sequence[fx.Node]) -> AttentionSite:
     mask: Any = given.attn_mask
-    is_own_mask = mask in program.inputs and set(mask.users) <= dict(program.attentions).keys()
     examples = examples_of(given)
-    if not (mask is None or is_own_mask) or not is_self_attention(examples):
-        raise NoProgramError("the block's attention has a bias, or reads other tokens")
-    place = None if mask is None else program.inputs.index(mask)
+    if not is_self_attention(examples):
+        raise NoProgramError("the block's attention reads other tokens, or lacks a boolean mask of four dimensions")
+    if mask is not None and not (mask in inputs and set(mask.users) <= dict(program.attentions).keys()):
+        raise NoProgramError("the block's attention mask depends on its activations, or has other uses")
+    place = None if mask is None else inputs.index(mask)
     return AttentionSite(place, examples, example_of(node).dtype)
 
 

@@ -92,7 +92,7 @@ class Program:
         require_plain_operators(self.graph, example_of(self.inputs[0]).device)
         require_new_outputs(tensors, self.outputs)
         written = [place for place, node in enumerate(self.weights) if is_statistic(node)]
-        require_no_writes(self.graph, [node for node in tensors if not is_statistic(node)])
+        require_no_writes(self.graph, [node for node in tensors if not is_statistic(node)], "an input or a weight")
         calls = self.graph.find_nodes(op="call_function", target=F.scaled_dot_product_attention)
         self.attentions = [(node, Arguments(*node.args, **node.kwargs)) for node in calls]
         for node, given in self.attentions:

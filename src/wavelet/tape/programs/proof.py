@@ -6,7 +6,8 @@ serve only as shapes.
 """
 
 import operator
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -43,44 +44,46 @@ def real_tokens(device: torch.device) -> RealTokens:
 
 
 def prove(
-    program: Program, inputs: Sequence[Tensor | None], dims: Sequence[int | None], weights: Sequence[Tensor]
+    program: Program, known: Mapping[fx.Node, Tensor | None], rows: Mapping[fx.Node, int], device: torch.device
 ) -> dict[fx.Node, int]:
     """Return the nodes of the linear layers, with their multiplications for each token.
 
     Args:
         program: What is proved.
-        inputs: Its dense inputs for the proof's batch.
-        dims: For each input the dimension of the positions, or None if it has none, or is a mask.
-        weights: Its weights.
+        known: Its weights, and the dense inputs of its body for the proof's batch. The rest of its prologue has None.
+        rows: The inputs that have a row for each token, with the dimension of their positions.
 
     Raises:
         NoProgramError: The proof fails.
     """
-    device = weights[0].device
     tokens = real_tokens(device)
-    generator = torch.cuda.default_generators[device.index] if device.type == "cuda" else torch.default_generator
-    random_state = generator.get_state()
     forward = ForwardPass(ModelState(Switches(), 0.0, frozenset()), Savings())
     tape = _TapeOfProof(forward)
 
-    def as_lazy(dense: Any, dim: int | None) -> Any:
-        if dim is None:
-            return dense
-        rows = LazyRows(tokens.pack(dense, (0, dim), GRID))
+    def as_lazy(dense: Any, dim: int) -> Any:
+        packed = LazyRows(tokens.pack(dense, (0, dim), GRID))
         strides = CONTIGUOUS if len(dense) == GRID[0] else None
-        return LazyTensor.of(Packed(rows, tokens, (0, dim), (GRID[0], *dense.shape[1:]), strides), tape)
+        return LazyTensor.of(Packed(packed, tokens, (0, dim), (GRID[0], *dense.shape[1:]), strides), tape)
 
     proof = _Proof(program, tokens, forward.savings)
+    with refusing_draws(device), inside(None, is_idle=True, block=None, tape=None), torch.no_grad():
+        proof.run(initial_env={**known, **{node: as_lazy(known[node], dim) for node, dim in rows.items()}})
+    return proof.layers
+
+
+@contextmanager
+def refusing_draws(device: torch.device) -> Iterator[None]:
+    """Raise `NoProgramError` if the enclosed code draws random numbers, and put the generator's state back."""
+    generator = torch.cuda.default_generators[device.index] if device.type == "cuda" else torch.default_generator
+    random_state = generator.get_state()
     try:
-        with inside(None, is_idle=True, block=None, tape=None), torch.no_grad():
-            proof.run(*map(as_lazy, inputs, dims), *weights)
+        yield
     finally:
         has_drawn = not torch.equal(generator.get_state(), random_state)
         if has_drawn:
             generator.set_state(random_state)
     if has_drawn:
         raise NoProgramError("the block draws random numbers other than dropout's")
-    return proof.layers
 
 
 def is_active_dropout(node: fx.Node) -> bool:

@@ -64,8 +64,8 @@ def require_new_outputs(tensors: Sequence[fx.Node], outputs: Sequence[fx.Node]) 
         raise NoProgramError("an output of the block is a view of an input or of another output")
 
 
-def require_no_writes(graph: fx.Graph, tensors: Sequence[fx.Node]) -> None:
-    """Refuse a write to these tensors, which a proof, a warm-up or a replay would repeat.
+def require_no_writes(graph: fx.Graph, tensors: Sequence[fx.Node], what: str) -> None:
+    """Refuse a write to these tensors, which a proof, a warm-up or a replay would repeat. ``what`` names them.
 
     An alias from ``.data`` counts its writes by itself, and the kernels of normalizations count none.
     """
@@ -83,7 +83,7 @@ def require_no_writes(graph: fx.Graph, tensors: Sequence[fx.Node]) -> None:
             statistics = [item for item in statistics if item in (*node.args[1:3], *map(node.kwargs.get, _STATISTICS))]
         updates = is_normalization and not is_known_to_read and statistics
         if updates or (is_alias(node) and version_of(example_of(node))):
-            raise NoProgramError("the block writes to an input or a weight")
+            raise NoProgramError(f"the block writes to {what}")
 
 
 def _is_training(batch_norm: fx.Node) -> Any:

@@ -4,8 +4,8 @@ Its batch size and its length are symbols, so the same graph takes all rows as o
 its dropout must be replaced.
 """
 
-from collections.abc import Callable, Collection, Sequence
-from typing import Any
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, fx
@@ -15,21 +15,31 @@ from wavelet.devices.attention.packed import Layout, Pattern, attend
 from wavelet.tape.programs.program import Program
 from wavelet.tape.programs.proof import dropout_arguments, is_active_dropout
 
-RowInputs = Sequence[tuple[int, int]]
-"""The places of the inputs that have a row for each token, with the dimension of their positions."""
 _Copies = dict[fx.Node, Any]
 
 
-def graph_for_gpu(
-    program: Program, row_inputs: RowInputs, output_dims: Sequence[int], *, draws: bool
-) -> fx.GraphModule:
+class RowForm(NamedTuple):
+    """Where a program's body begins and ends.
+
+    Args:
+        inputs: The nodes that it takes as rows, with the dimension of their positions.
+        output_dims: The dimension of the positions in each output.
+        prologue: The nodes that it leaves out.
+    """
+
+    inputs: Mapping[fx.Node, int]
+    output_dims: Sequence[int]
+    prologue: Collection[fx.Node]
+
+
+def graph_for_gpu(program: Program, form: RowForm, *, draws: bool) -> fx.GraphModule:
     """Return a graph whose arguments are all that a CUDA graph must be fed. Unless it ``draws``, it has no dropout.
 
     It takes the rows, the dropout masks, the ``starts`` and the ``offsets`` of each attention's `Layout`, the weights,
     and at last a tuple with each layout's `Pattern`.
     """
     graph, attentions = fx.Graph(), dict(program.attentions)
-    rows = [graph.placeholder(f"rows_{place}") for place, _ in row_inputs]
+    rows = [graph.placeholder(f"rows_{node.name}") for node in form.inputs]
     dropouts = [node for node in program.graph.nodes if draws and is_active_dropout(node)]
     masks = {node: graph.placeholder(f"kept_{node.name}") for node in dropouts}
     bounds = {node: [graph.placeholder(f"{kind}_{node.name}") for kind in ("starts", "offsets")] for node in attentions}
@@ -49,15 +59,13 @@ def graph_for_gpu(
         source, rate, _, _ = dropout_arguments(*node.args, **node.kwargs)
         return graph.call_function(_drop, (copies[source], masks[node], rate)) if draws else copies[source]
 
-    return _completed(graph, program, copies, zip(rows, row_inputs, strict=True), output_dims, replacement)
+    return _completed(graph, program, copies, rows, form, replacement)
 
 
-def graph_with_kernels(
-    program: Program, row_inputs: RowInputs, output_dims: Sequence[int], layers: Collection[fx.Node]
-) -> fx.GraphModule:
+def graph_with_kernels(program: Program, form: RowForm, layers: Collection[fx.Node]) -> fx.GraphModule:
     """Return a graph that takes the rows, the weights, and the `wavelet.tape.programs.on_cpu.CpuKernels` to call."""
     graph, attentions = fx.Graph(), dict(program.attentions)
-    rows = [graph.placeholder(f"rows_{place}") for place, _ in row_inputs]
+    rows = [graph.placeholder(f"rows_{node.name}") for node in form.inputs]
     copies: _Copies = {node: graph.node_copy(node) for node in program.weights}
     kernels = graph.placeholder("kernels")
 
@@ -73,7 +81,7 @@ def graph_with_kernels(
         source, rate, _, _ = dropout_arguments(*node.args, **node.kwargs)
         return graph.call_method("drop", (kernels, copies[source], rate))
 
-    return _completed(graph, program, copies, zip(rows, row_inputs, strict=True), output_dims, replacement)
+    return _completed(graph, program, copies, rows, form, replacement)
 
 
 def layer_arguments(node: fx.Node) -> tuple[Any, Any, Any, bool]:
@@ -89,18 +97,18 @@ def _completed(
     graph: fx.Graph,
     program: Program,
     copies: _Copies,
-    inputs: Any,
-    output_dims: Sequence[int],
+    rows: Sequence[fx.Node],
+    form: RowForm,
     replacement: Callable[[fx.Node], fx.Node | None],
 ) -> fx.GraphModule:
-    """Add a program's operators to a graph that has its placeholders. ``inputs`` pairs those of rows with theirs."""
-    for rows, (place, dim) in inputs:
-        copies[program.inputs[place]] = graph.call_function(_as_one_sample, (rows, dim))
+    """Add a program's body to a graph that has its placeholders, of which ``rows`` are those of the form's inputs."""
+    for placeholder, (node, dim) in zip(rows, form.inputs.items(), strict=True):
+        copies[node] = graph.call_function(_as_one_sample, (placeholder, dim))
     for node in program.graph.nodes:
-        if node.op not in ("placeholder", "output"):
+        if node.op not in ("placeholder", "output") and node not in form.prologue:
             copies[node] = replacement(node) or graph.node_copy(node, copies.__getitem__)
     outputs = []
-    for node, dim in zip(program.outputs, output_dims, strict=True):
+    for node, dim in zip(program.outputs, form.output_dims, strict=True):
         outputs.append(graph.call_function(_as_rows, (copies[node], dim)))
         outputs[-1].meta.update(node.meta)
     graph.output(tuple(outputs))

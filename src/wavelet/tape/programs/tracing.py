@@ -36,6 +36,7 @@ _MAX_FAILURES = 2
 """One block may fail for a hook of its own. After a second, the others are not tried in that mode."""
 _MAX_CAUSE = 120
 TOO_EARLY = "programs begin only in a longer run"
+_NEEDS_ANOTHER = "the block needs another trace, which comes only in a longer run"
 _CHANGES = "the block changes from call to call"
 _KEEPS_INPUT = "the block, or a hook inside it, keeps its input"
 _NO_COMPILER = "the compiler is turned off"
@@ -105,8 +106,8 @@ class Traces:
             self._forwards.clear()
         result = self._call_traced(call, number, execute)
         if result is dynamo.MISS:
-            if self._num_traces[_mode_of(call.block)] >= num_repaid:
-                raise NoProgramError(TOO_EARLY)
+            if (num_traces := self._num_traces[_mode_of(call.block)]) >= num_repaid:
+                raise NoProgramError(_NEEDS_ANOTHER if num_traces else TOO_EARLY)
             if not dynamo.may_compile():
                 raise NoProgramError(_NO_COMPILER)
             cause = self._trace(call)
@@ -250,5 +251,5 @@ def _mark_batch_sizes(tensors: Sequence[Tensor]) -> None:
     for tensor in tensors:
         for dim, size in enumerate(tensor.shape):
             is_length = lead.dim() == 3 and size == lead.size(1) and not (tensor is lead and dim == 2)
-            if size == len(lead) if dim == 0 else is_length:
+            if is_length or (dim == 0 and size == len(lead)):
                 dynamo.mark_as_varying(tensor, dim)
