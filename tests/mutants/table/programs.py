@@ -40,6 +40,27 @@ MUTANTS = [
         "test_tracing.py::test_an_effect_of_a_block_happens_once[emulated-a write through data]",
     ),
     mutant(
+        "written-table",
+        "prologue",
+        "for node in read if isinstance",
+        "for node in read if False and isinstance",
+        f"{MIXING}[emulated-a factor that it writes to]",
+    ),
+    mutant(
+        "drawn-table",
+        "packing",
+        "with proof.refusing_draws(device):",
+        "if True:",
+        f"{MIXING}[emulated-noise at each position]",
+    ),
+    mutant(
+        "table-mode",
+        "prologue",
+        "if node in needed or _sets_a_mode(node):",
+        "if node in needed:",
+        "test_prologue.py::test_on_a_gpu[emulated-a table without autocast]",
+    ),
+    mutant(
         "busy-lane",
         "recordings",
         "return owner is None or not owner.pending",

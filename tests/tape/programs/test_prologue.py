@@ -5,10 +5,11 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from tests.emulated_cuda.worker import on_each_gpu
+from tests.emulated_cuda import gpu
+from tests.emulated_cuda.worker import on_cuda, on_each_gpu
 from wavelet.devices.attention.native import native_attention
 
-from .pairs import CPU, CUDA, PACKED, WORDS, Pair, batch_of, masked_loss
+from .pairs import CPU, CUDA, PACKED, WORDS, Pair, batch_of, masked_loss, with_programs
 
 WIDTH, HEADS, MAX_LENGTH = 16, 2, 40
 
@@ -73,6 +74,15 @@ def trained(style, device, precision="float32"):
 @on_each_gpu
 def test_on_a_gpu(style):
     trained(style, CUDA, "bf16" if "autocast" in style else "float32").assert_only(PACKED, 12)
+
+
+@on_cuda
+def test_a_mask_that_each_block_builds_is_read_once():
+    pair, batch = trained("a table in a buffer", CUDA), batch_of("bert", 0)
+    with with_programs(), gpu.counting() as found:
+        pair.optimized(**batch)
+    assert found.replays == 4
+    assert found.waits.total() <= 3, found.waits
 
 
 @pytest.mark.skipif(native_attention() is None, reason="programs need the compiled attention")
