@@ -16,7 +16,7 @@ from tests.support.networks import Network, images
 from tests.support.texts import assert_close, schedule_as_large
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*does not have many workers", "ignore:.*pin_memory")
-PAGE = Path(__file__).parents[2] / "docs" / "together.md"
+PAGE = Path(__file__).parents[2] / "docs" / "troubleshooting.md"
 STEPS, MOMENTUM = 3, 0.5
 VOCABULARY, PREFIX = 8192, 20
 OPTIONS = {"microbatches": "auto"}
