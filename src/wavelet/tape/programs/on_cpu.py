@@ -29,14 +29,14 @@ from wavelet.tape.programs.refusals import NoProgramError
 from wavelet.tape.programs.stacks import Place
 from wavelet.tape.rules.operands import packed_part
 
-_WAITS = "a layer waits until its rows are needed"
+_WAITS = "a layer computes only the rows that are read later, as in the last block"
 
 
 def tokens_on_cpu(lead: Tensor, place: Place) -> RealTokens:
     """Return the real tokens of a block's first input. Raises `NoProgramError` if the block must stay on the tape."""
     part = packed_part(lead)
     if part is None or lead.cell.value is not None or part.is_known:  # type: ignore[attr-defined]
-        raise NoProgramError("the block is the first, or its input is not packed")
+        raise NoProgramError("the block is the first, or a replay or a lack of padding has left its input dense")
     if place.has_written_out_gelu:
         raise NoProgramError("the tape has a faster GELU")
     return part.tokens
@@ -89,9 +89,12 @@ def _plan(
     )
     given = site.example._replace(query=query, key=key, value=value, attn_mask=mask)
     plan = None if type(mask) is LazyTensor or native_attention() is None else AttentionPlan.of(forward, given)
-    ranges = None if plan is None else plan.ranges_between(tokens, tokens)
-    if plan is None or ranges is None or not plan.is_faster(ranges):
-        raise NoProgramError("the fast attention does not take the batch")
+    if plan is None:
+        raise NoProgramError("the attention is too small for the fast kernel, or that is turned off")
+    if (ranges := plan.ranges_between(tokens, tokens)) is None:
+        raise NoProgramError("the attention mask has holes, or lets a real token read padding")
+    if not plan.is_faster(ranges):
+        raise NoProgramError("torch's attention is faster for this batch")
     return plan, ranges
 
 

@@ -22,7 +22,7 @@ from wavelet.tape.lazy.tensor import LazyTensor
 from wavelet.tape.lazy.tokens import RealTokens
 from wavelet.tape.programs import proof
 from wavelet.tape.programs.program import Body, Program, Replacing, examples_of
-from wavelet.tape.programs.prologue import NOT_BY_TOKEN, Prologue, shape_of
+from wavelet.tape.programs.prologue import Prologue, shape_of
 from wavelet.tape.programs.refusals import NoProgramError
 from wavelet.tape.programs.rewriting import RowForm, graph_for_gpu, graph_with_kernels, layer_arguments
 from wavelet.tape.recording.held import TensorMemo
@@ -149,7 +149,7 @@ class PackedProgram:
         output_dims: Any = [self._position_dim(shape_of(node)) for node in program.outputs]
         are_per_sample = all(shape_of(node)[:1] == self._symbols[:1] for node in program.outputs)
         if None in (*inputs.values(), *output_dims) or not are_per_sample:
-            raise NoProgramError(NOT_BY_TOKEN)
+            raise NoProgramError("an input or an output of the block does not have one row for each token")
         if not prologue.nodes.isdisjoint((*self.site_nodes, *program.outputs)):
             raise NoProgramError("the block drops, attends to or returns a tensor that follows from no activation")
         return RowForm(inputs, output_dims, prologue.nodes)

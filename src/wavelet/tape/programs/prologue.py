@@ -21,7 +21,6 @@ from wavelet.tape.savings import name_of
 
 _BROADCASTING = frozenset({"add", "sub", "mul", "div", "truediv", "iadd", "isub", "imul", "add_", "mul_"})
 """To these operators it makes no difference if an operand gets leading dimensions of size 1."""
-NOT_BY_TOKEN = "an input or an output of the block does not have one row for each token"
 
 
 class _Result(NamedTuple):
@@ -57,8 +56,10 @@ class Prologue:
             raise NoProgramError("the block computes with the shape of its activations")
         require_no_writes(program.graph, [node for node in read if isinstance(example_of(node), Tensor)], "a table")
         results = [node for node in program.graph.nodes if node in self.nodes and not self.nodes.issuperset(node.users)]
-        if not all(isinstance(example_of(node), Tensor) and not example_of(node).requires_grad for node in results):
-            raise NoProgramError(NOT_BY_TOKEN)
+        if not all(isinstance(example_of(node), Tensor) for node in results):
+            raise NoProgramError("the block computes with the shape of its mask or of a table")
+        if any(example_of(node).requires_grad for node in results):
+            raise NoProgramError("the block has a table or a bias for its positions that needs a gradient")
         taken = [*(node for node in program.inputs if node in activations), *results]
         missing = {node: _num_missing_dims(node) if node in results else 0 for node in taken}
         self.shapes = {node: [1] * missing[node] + shape_of(node) for node in taken}
