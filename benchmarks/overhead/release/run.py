@@ -8,23 +8,20 @@ With --starts, only the first three steps are timed, in that many new pairs of p
 """
 
 import argparse
-import itertools
 import os
 import subprocess
 import sys
 import tarfile
 import tempfile
-import time
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
-import torch
+from timed_loop import train
 
-import wavelet
 from wavelet._utils.turns import speedup_of_medians, speedups, take_turns
-from wavelet.jobs import FineTuning, load
 from wavelet.jobs.catalogue import BENCHMARK, JOBS
-from wavelet.tools.bench.launch import Workers, pause
+from wavelet.tools.bench.launch import Launch, Workers
 from wavelet.tools.bench.scripts import print_markdown, spread
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
@@ -42,23 +39,6 @@ EARLIER, NOW = "earlier", "now"
 FIRST_RESULTS = Path(__file__).with_name("first_steps.json")
 
 
-def train(name: str, data: str) -> None:
-    """Run a step in each turn."""
-    job = load(name, fine_tuning=FineTuning(data))
-    wavelet.patch()
-    job.model.train()
-    pause("ready")
-    for batch in itertools.chain.from_iterable(itertools.repeat(job.loader)):
-        began = time.perf_counter()
-        loss = job.loss(job.model, batch)
-        (loss if isinstance(loss, torch.Tensor) else loss["loss"]).backward()
-        if job.clip_grad_norm:
-            torch.nn.utils.clip_grad_norm_(job.model.parameters(), job.clip_grad_norm)
-        job.optimizer.step()
-        job.optimizer.zero_grad()
-        pause("step", seconds=time.perf_counter() - began)
-
-
 def source_of(commit: str, folder: Path) -> Path:
     archive = folder / "source.tar"
     subprocess.run(["git", "-C", ROOT, "archive", "--output", archive, commit, "src"], check=True)
@@ -71,8 +51,10 @@ def measure(sources: dict[str, Path], name: str, data: str, num_steps: int) -> d
     with ExitStack() as stack:
         workers = {}
         for system, source in sources.items():
-            environment = os.environ | {"PYTHONPATH": str(source), "PYTHONDONTWRITEBYTECODE": ""}
-            launch = harness.launch_of(train, environment, name=name, data=data)
+            path = os.pathsep.join(map(str, (source, Path(__file__).resolve().parent)))
+            launch = Launch(
+                partial(train, name, data), os.environ | {"PYTHONPATH": path, "PYTHONDONTWRITEBYTECODE": ""}
+            )
             workers[system] = stack.enter_context(Workers([launch]))
         for worker in workers.values():
             worker.receive()

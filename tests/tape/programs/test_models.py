@@ -27,7 +27,7 @@ def test_blocks_run_packed_from_graphs(family, precision):
     assert pair.savings.computed < 0.8
 
 
-@pytest.mark.parametrize(("family", "cause"), [("mpnet", "one row for each"), ("mixtral", "the block")])
+@pytest.mark.parametrize(("family", "cause"), [("mpnet", "a bias for its positions"), ("mixtral", "the block")])
 @on_each_gpu
 def test_other_blocks_are_right_and_say_why(family, cause):
     pair = Pair(model_of(family))
