@@ -52,9 +52,8 @@ def measure(sources: dict[str, Path], name: str, data: str, num_steps: int) -> d
         workers = {}
         for system, source in sources.items():
             path = os.pathsep.join(map(str, (source, Path(__file__).resolve().parent)))
-            launch = Launch(
-                partial(train, name, data), os.environ | {"PYTHONPATH": path, "PYTHONDONTWRITEBYTECODE": ""}
-            )
+            environment = os.environ | {"PYTHONPATH": path, "PYTHONDONTWRITEBYTECODE": ""}
+            launch = Launch(partial(train, name, data), environment)
             workers[system] = stack.enter_context(Workers([launch]))
         for worker in workers.values():
             worker.receive()

@@ -39,7 +39,6 @@ from wavelet.tape.lazy.tensor import LazyTensor
 from wavelet.tape.operators.call import OperatorCall
 from wavelet.tape.operators.dispatch import run_lazily
 from wavelet.tape.operators.rulebook import library_rule
-from wavelet.tape.programs.blocks import BlockCalls
 from wavelet.tape.programs.libraries import WRITTEN_OUT_GELUS
 from wavelet.tape.programs.stacks import (
     against_programs,
@@ -113,6 +112,8 @@ def _call_outermost(original: _Call, module: Any, claim: Claim, args: Any, kwarg
     watches_attention = is_on_gpu and (not is_passive or may_have_attention_dropout(model, module))
     forward = ForwardPass(model, savings, is_passive=is_passive, watches_attention=watches_attention)
     if not against_programs(model, module) if is_on_gpu else is_due_on_cpu(forward, module):
+        from wavelet.tape.programs.blocks import BlockCalls  # which spares the first step on a CPU these imports
+
         forward.programs = BlockCalls(stacks_of(model), against_packing)
     if here.block is None:
         aging.end_old_tapes(model)
