@@ -35,8 +35,8 @@ MUTANTS = [
     mutant(
         "write",
         "refusals",
-        'raise NoProgramError("the block writes',
-        'NoProgramError("the block writes',
+        'raise NoProgramError(f"the block writes',
+        'NoProgramError(f"the block writes',
         "test_tracing.py::test_an_effect_of_a_block_happens_once[emulated-a write through data]",
     ),
     mutant(
