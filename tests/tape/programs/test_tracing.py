@@ -34,6 +34,7 @@ MIXING = {
     "the batch size": lambda _, hidden: hidden * len(hidden),
     "the mean position": lambda _, hidden: hidden + positions_of(hidden).mean(),
     "noise at each position": lambda _, hidden: hidden + torch.rand_like(positions_of(hidden)),
+    "unused noise": lambda _, hidden: (torch.rand_like(positions_of(hidden)), hidden)[1],
     "positions that it writes to": lambda _, hidden: hidden + with_first_cleared(positions_of(hidden) + 1),
     "a factor that it writes to": lambda _, hidden: (
         hidden + positions_of(hidden) * with_first_cleared(torch.ones(24, device=hidden.device))

@@ -51,6 +51,8 @@ class Prologue:
         self.nodes = {node for node in program.inputs[1:] if node in for_masks or not has_rows(shape_of(node))}
         self._input_places = [place for place, node in enumerate(program.inputs) if node in self.nodes]
         activations = self._add_nodes_without({*program.inputs} - self.nodes)
+        if any(map(_is_unused, self.nodes)):  # `run` would leave out its effect, such as a random draw
+            raise NoProgramError("the block computes something from its mask or its positions that it does not use")
         read = self._with_ancestors(self.nodes)
         if not read.isdisjoint(activations):
             raise NoProgramError("the block computes with the shape of its activations")
@@ -133,6 +135,12 @@ def _num_missing_dims(result: fx.Node) -> int:
         return 0
     ranks = {example_of(user).dim() for user in result.users}
     return int(ranks.pop() - example_of(result).dim()) if len(ranks) == 1 else 0
+
+
+def _is_unused(node: fx.Node) -> bool:
+    """Whether no node reads the result of an operator that returns more than sizes."""
+    has_only_sizes = all(isinstance(example, (int, torch.SymInt)) for example in as_results(example_of(node)))
+    return node.op != "placeholder" and not node.users and not has_only_sizes
 
 
 def _sets_a_mode(node: fx.Node) -> bool:
